@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto';
 import { createLocks, type LockInstrumentation, type LockRequest, type Locks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
-import { strategiesAhead } from '../../libs/lock/src/contracts/key-reader';
+import { strategiesAhead } from '../../libs/lock/src/contracts/internal/prefetching-strategy';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 

@@ -6,14 +6,14 @@ import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { beforeTimer } from '../support/before-timer';
 import { LockModule } from '../../libs/lock/src/nest/module/lock.module';
-import { LockService } from '../../libs/lock/src/core/calls/lock.service';
+import { LockService } from '../../libs/lock/src/core/service/lock.service';
 import { redisLock } from '../../libs/lock/src/entries/redis';
 import { RedisLockStrategy } from '../../libs/lock/src/stores/redis/redis-lock.strategy';
 import type { LockList } from '../../libs/lock/src/contracts/lock-list';
 import type { LockState, LockRequest, LockStrategy } from '../../libs/lock/src/contracts/lock-strategy';
 import { ExitCode } from '../../libs/lock/src/cli/command-line';
 import { runCommand } from '../../libs/lock/src/cli/command';
-import type { Surroundings } from '../../libs/lock/src/cli/surroundings';
+import type { Surroundings } from '../../libs/lock/src/cli/command-io';
 
 const REQUEST: LockRequest = { key: 'stock:42', waitTime: 60_000, ttl: 30_000, holdAtLeast: 0 };
 const PASSWORD = 'open-sesame';

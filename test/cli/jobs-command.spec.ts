@@ -3,7 +3,7 @@ import { Redis } from 'ioredis';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { ExitCode } from '../../libs/lock/src/cli/command-line';
 import { runCommand } from '../../libs/lock/src/cli/command';
-import type { Surroundings } from '../../libs/lock/src/cli/surroundings';
+import type { Surroundings } from '../../libs/lock/src/cli/command-io';
 
 const HOUR = 3_600_000;
 

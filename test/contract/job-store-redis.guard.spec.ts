@@ -2,7 +2,7 @@ import { randomUUID } from 'node:crypto';
 import { Logger } from '@nestjs/common';
 import { Cluster, Redis } from 'ioredis';
 import type { RedisLockOptions } from 'nestjs-distributed-lock/redis';
-import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/job-store';
+import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/internal/job-store';
 import { eventually } from '../support/eventually';
 import { RedisLocks, request } from '../support/redis-locks';
 import { startRedisCluster, type RedisCluster } from '../support/servers/redis-cluster';

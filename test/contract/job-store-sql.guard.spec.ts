@@ -1,7 +1,7 @@
 import { randomBytes } from 'node:crypto';
 import type { LockStrategy } from 'nestjs-distributed-lock';
 import { schemaScript } from '../../libs/lock/src/cli/schema-script';
-import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/job-store';
+import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/internal/job-store';
 import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';

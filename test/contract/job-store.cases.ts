@@ -1,5 +1,5 @@
 import { randomBytes } from 'node:crypto';
-import type { JobStore } from '../../libs/lock/src/contracts/job-store';
+import type { JobStore } from '../../libs/lock/src/contracts/internal/job-store';
 
 export const DAY = 86_400_000;
 

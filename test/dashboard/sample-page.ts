@@ -2,7 +2,11 @@ import { Global, Module, type DynamicModule, type INestApplication } from '@nest
 import { NestFactory } from '@nestjs/core';
 import { LockDashboardModule, type LockDashboardOptions } from 'nestjs-distributed-lock/dashboard';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
-import type { LockPicture, Overview, ReleaseOutcome } from '../../libs/lock/src/observe/watch/picture.types';
+import type {
+  LockPicture,
+  Overview,
+  ReleaseOutcome,
+} from '../../libs/lock/src/observe/watch/model/dashboard.types';
 import { LOCK, OVERVIEW } from './sample';
 
 /** Shows the page what a test gives it, and records what the page asked for. */

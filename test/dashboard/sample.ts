@@ -8,7 +8,7 @@ import type {
   Overview,
   StoreState,
   TemplateRow,
-} from '../../libs/lock/src/observe/watch/picture.types';
+} from '../../libs/lock/src/observe/watch/model/dashboard.types';
 
 /*
  * A shop at 03:14:07, in trouble: an import hangs, the catalogue waits for it, and article 42 is in demand.

@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { OPTIONAL_PACKAGES } from '../../libs/lock/src/contracts/optional-packages';
+import { OPTIONAL_PACKAGES } from '../../libs/lock/src/contracts/options/optional-packages';
 import { ROOT } from './page';
 
 it('lists the same versions of optional packages as the errors do', () => {

@@ -3,7 +3,7 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { LOCK_DEFAULTS } from '../../libs/lock/src/contracts/lock-call-options';
+import { LOCK_DEFAULTS } from '../../libs/lock/src/contracts/options/lock-options';
 import { sectionsOf } from './readme-parts';
 
 describe('the reference', () => {

@@ -18,7 +18,7 @@ import {
   type LockModuleSettings,
 } from 'nestjs-distributed-lock';
 import { fireTick, LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
-import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/job-store';
+import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/internal/job-store';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 
 // Servers in virtual time, on one store. test/jobs/job-records.e2e.slow.spec.ts has processes and real stores.

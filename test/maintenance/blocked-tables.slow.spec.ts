@@ -1,5 +1,5 @@
 import type { QueryRunner } from 'typeorm';
-import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { tagComment } from '../../libs/lock/src/sql/postgres/postgres';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';

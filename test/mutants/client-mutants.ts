@@ -14,12 +14,12 @@ function test(spec: string, within: string, title: string): NamedTest {
 export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     "without one, misses the callback of a client's transaction",
-    ['../transactions/layers/watched-orm', '[...open, { orm: this, own }]', 'open'],
+    ['transactions/layers/observed-orm', '[...open, { orm: this, own }]', 'open'],
     { ...test('watched-clients', 'of Prisma', 'is found in a field'), because: /begun before its lock/ },
   ),
   layerThat(
     'without one, refuses a write in a transaction that nestjs-cls has begun by hand',
-    ['knex/watch', 'begunByHand.set(tx, own);', ''],
+    ['data-layers/knex/watch', 'begunByHand.set(tx, own);', ''],
     {
       file: 'test/orms/failed-commits.guard.spec.ts',
       within: 'with nestjs-cls and Knex by hand',
@@ -29,27 +29,27 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',
-    ['../transactions/layers/watched-transaction', 'throw oldSnapshot(label, key)', 'void label'],
+    ['transactions/layers/observed-transaction', 'throw oldSnapshot(label, key)', 'void label'],
     test('watched-clients', 'of Kysely', 'refuses a lock after a read under REPEATABLE READ'),
   ),
   layerThat(
     'without one, writes in a manual transaction from before the lock',
-    ['../transactions/guards/early-release', 'transaction === undefined ||', 'transaction !== undefined &&'],
+    ['transactions/guards/early-release', 'transaction === undefined ||', 'transaction !== undefined &&'],
     test('watched-clients', 'of Knex', 'refuses the write of a method that has a manual one'),
   ),
   layerThat(
     'commits a call whose stray write was swallowed',
-    ['../transactions/guards/stray-writes', 'transaction.fail(refusal);', ''],
+    ['transactions/guards/stray-writes', 'transaction.fail(refusal);', ''],
     test('stray-writes', 'with nestjs-cls and Knex', 'fails the call if it comes from a listener'),
   ),
   layerThat(
     'without one, commits a first write after a lost lock',
-    ['../transactions/guards/lost-lock', 'if (writes.length === 0) return', 'if (writes !== null) return'],
+    ['transactions/guards/lost-lock', 'if (writes.length === 0) return', 'if (writes !== null) return'],
     test('watched-clients', 'of Drizzle under a lock that is lost', 'refuses a write that awaits its commit'),
   ),
   layerThat(
     'without one, takes a function that reads for the first write',
-    ['../transactions/guards/sent', 'functions === undefined ||', 'true ||'],
+    ['transactions/guards/sent-statement', 'functions === undefined ||', 'true ||'],
     test(
       'watched-clients',
       'of Prisma under a lock that is lost',
@@ -58,22 +58,26 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, overlooks a function that writes',
-    ['../transactions/guards/sent', 'mayCall(write, functions)', 'false'],
+    ['transactions/guards/sent-statement', 'mayCall(write, functions)', 'false'],
     test('watched-clients', 'of Kysely', 'refuses the write of a method outside its callback'),
   ),
   layerThat(
     'without one, announces what PostgreSQL has rolled back',
-    ['../transactions/layers/watched-transaction', 'this.hasFailedQuery = true;', ''],
+    ['transactions/layers/observed-transaction', 'this.hasFailedQuery = true;', ''],
     test('watched-clients', 'of Knex', 'runs afterCommit() after a caught error only if the rows are stored'),
   ),
   layerThat(
     'without one, announces a savepoint that was rolled back',
-    ['../transactions/raw-savepoints', 'if (each.isUndone) return true;', 'if (each.isUndone) return false;'],
+    [
+      'transactions/state/raw-savepoints',
+      'if (each.isUndone) return true;',
+      'if (each.isUndone) return false;',
+    ],
     test('watched-clients', 'of Sequelize', 'drops only the afterCommit() of a savepoint'),
   ),
   layerThat(
     'without one, announces what a deadlock has rolled back',
-    ['../transactions/layers/watched-transaction', "=== 'transaction';", "=== 'level';"],
+    ['transactions/layers/observed-transaction', "=== 'transaction';", "=== 'level';"],
     {
       ...test('watched-clients', '', 'drops afterCommit() after a caught deadlock'),
       within: 'MariaDB of Knex',
@@ -81,13 +85,13 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, overlooks the level of a transaction of MikroORM',
-    ['mikro-orm/watch', 'own.isolation ??= args[0]?.isolationLevel', 'void own'],
+    ['data-layers/mikro-orm/watch', 'own.isolation ??= args[0]?.isolationLevel', 'void own'],
     test('without-layer', 'MikroORM', 'refuses a lock after a read under REPEATABLE READ'),
   ),
   layerThat(
     'exempts each write beside an entity hook',
     [
-      'typeorm/outside/outside-writes',
+      'data-layers/typeorm/joining/outside-writes',
       "'hooksOf' in node && node.hooksOf === runnerBehind(runner)",
       'record.dataSource.subscribers.length > 0',
     ],

@@ -8,7 +8,7 @@ function endingThat(
 ): Mutant {
   return {
     name: `ending: ${name}`,
-    edits: [{ file: `libs/lock/src/transactions/${file}.ts`, find, replace }],
+    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
     caughtBy: {
       file: `test/contract/transactions/${within === 'MariaDB' ? 'mariadb.guard.spec.ts' : 'postgres/'}`,
       within,
@@ -22,27 +22,35 @@ function endingThat(
 export const ENDING_MUTANTS: readonly Mutant[] = [
   endingThat(
     'goes on after the server has rolled back',
-    ['ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
+    ['transactions/state/ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
     ['MariaDB', 'stores no credit after a caught lock time-out'],
   ),
   endingThat(
     'does not ask the database after a failed statement',
-    ['ending', 'await transaction.link.checkOpen?.()?.catch(', 'await Promise.resolve().catch('],
+    [
+      'transactions/state/ending',
+      'await transaction.link.checkOpen?.()?.catch(',
+      'await Promise.resolve().catch(',
+    ],
     ['MariaDB', 'stores no write after a procedure that has rolled back'],
   ),
   endingThat(
     'takes an unanswered COMMIT for a refused one',
-    ['ending', "if (damageOf(error, lockedIn) !== 'unknown') return error;", 'return error;'],
+    [
+      'transactions/state/ending',
+      "if (damageOf(error, lockedIn) !== 'unknown') return error;",
+      'return error;',
+    ],
     ['MariaDB', 'does not say "rolled back" when the answer to its COMMIT is lost'],
   ),
   endingThat(
     'says "rolled back" of what is stored',
-    ['ending', 'this.mayBeStored ||= mayBeStored;', ''],
+    ['transactions/state/ending', 'this.mayBeStored ||= mayBeStored;', ''],
     ['MariaDB', 'stores no write after a procedure that has rolled back'],
   ),
   endingThat(
     'advises a retry after a caught duplicate key',
-    ['failures', 'return { reason, remedy: RULE_4 };', 'return { reason };'],
+    ['transactions/state/failures', 'return { reason, remedy: RULE_4 };', 'return { reason };'],
     ['PostgreSQL', 'follows rule 4 when a method catches a duplicate key and returns'],
   ),
 ];

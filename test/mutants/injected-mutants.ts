@@ -18,49 +18,53 @@ const SETTINGS = ['local-settings', 'injected Drizzle'] as const;
 export const INJECTED_MUTANTS: readonly Mutant[] = [
   layerThat(
     'with an injected client, sends a batch outside the call',
-    ['prisma/prisma-layer', 'if (outer === undefined) return natively();', 'return natively();'],
+    ['data-layers/prisma/prisma-layer', 'if (outer === undefined) return natively();', 'return natively();'],
     test(PRISMA, 'undoes each kind of write'),
   ),
   layerThat(
     'with an injected client, misses a statement from before the start',
-    ['drizzle/patches', '  patchEarlyStatements(session, layer);', ''],
+    ['data-layers/drizzle/patches', '  patchEarlyStatements(session, layer);', ''],
     { ...test(DRIZZLE, 'undoes each kind of write'), because: /would run outside the transaction/ },
   ),
   layerThat(
     'with an injected client, sends queries past the gate',
-    ['prisma/prisma-layer', 'if (gate === undefined) return execute', 'return execute'],
+    ['data-layers/prisma/prisma-layer', 'if (gate === undefined) return execute', 'return execute'],
     test(PRISMA, 'refuses each kind of write'),
   ),
   layerThat(
     'with an injected client, releases a lock before the commit around it',
-    ['drizzle/drizzle-layer', 'this.runOwn(begin, work, config?.isolationLevel)', 'begin(work)'],
+    ['data-layers/drizzle/drizzle-layer', 'this.runOwn(begin, work, config?.isolationLevel)', 'begin(work)'],
     test(DRIZZLE, 'keeps a lock until the commit'),
   ),
   layerThat(
     'with an injected client, joins a transaction that has no lock',
-    ['shared/injected-layer', '!== true) return undefined;', '!== true) return transaction?.link.tx;'],
+    [
+      'data-layers/shared/injected-layer',
+      '!== true) return undefined;',
+      '!== true) return transaction?.link.tx;',
+    ],
     test(PRISMA, 'stays outside its own transaction'),
   ),
   layerThat(
     'with an injected client, lets a lazy query join again',
-    ['shared/injected-layer', 'return isLazy ?', 'return false ?'],
+    ['data-layers/shared/injected-layer', 'return isLazy ?', 'return false ?'],
     test(DRIZZLE, 'lets a lazy query leave'),
-    ['shared/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
+    ['data-layers/shared/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
   ),
   layerThat(
     'with an injected client, disconnects under a holder',
-    ['prisma/prisma-layer', 'this.running.add(running);', ''],
+    ['data-layers/prisma/prisma-layer', 'this.running.add(running);', ''],
     test(PRISMA, 'lets a holder and its waiter commit'),
   ),
   layerThat(
     'with an injected client, keeps a local setting after its savepoint',
-    ['../transactions/tenants/setting-values', 'level.isScope || entry.isHidden', 'entry.isHidden'],
+    ['transactions/tenants/setting-values', 'level.ownsSettings || entry.isHidden', 'entry.isHidden'],
     test(SETTINGS, 'ends with its transaction, as without'),
   ),
   layerThat(
     'with an injected client, shows a local setting to a guest',
     [
-      '../transactions/tenants/transaction-settings',
+      'transactions/tenants/transaction-settings',
       'await values.apply(level);\n      if (!(await',
       'if (!(await',
     ],
@@ -68,7 +72,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, starts beside nestjs-cls',
-    ['shared/injected-transactions', 'if (!hasHost) return;', 'return;'],
+    ['data-layers/shared/injected-transactions', 'if (!hasHost) return;', 'return;'],
     test(['injected-start', 'Prisma'], 'stops beside nestjs-cls'),
   ),
 ];

@@ -9,7 +9,7 @@ export function layerThat(
   return {
     name: `layer: ${name}`,
     edits: [edit, ...more].map(([file, find, replace]) => ({
-      file: `libs/lock/src/data-layers/${file}.ts`,
+      file: `libs/lock/src/${file}.ts`,
       find,
       replace,
     })),
@@ -23,7 +23,7 @@ function test(file: string, title: string, within = '', because = /expect\(/): N
 
 function ofReserve(title: string): NamedTest {
   return {
-    file: 'libs/lock/src/data-layers/typeorm/connections/pool-reserve.spec.ts',
+    file: 'libs/lock/src/data-layers/typeorm/pool/pool-reserve.spec.ts',
     title,
     because: /toBe/,
   };
@@ -52,32 +52,36 @@ const EVENTS = test(
 export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
-    ['typeorm/connections/ended-connection', 'if (this.isUnclean) this', 'if (false) this'],
+    ['data-layers/typeorm/pool/ended-connection', 'if (this.isUnclean) this', 'if (false) this'],
     test('typeorm/tenants/clean-up.guard', 'is not reused after a failed'),
   ),
   layerThat(
     'releases a lent connection',
-    ['typeorm/connections/ended-connection', 'if (this.loans > 0) return undefined;', ''],
+    ['data-layers/typeorm/pool/ended-connection', 'if (this.loans > 0) return undefined;', ''],
     test('typeorm/tenants/clean-up.guard', 'stays out of the pool while un-awaited work'),
   ),
   layerThat(
     'keeps an aborted waiter in the queue of the reserve',
-    ['typeorm/connections/pool-reserve', 'if (!this.waiters.delete(admit)) this.leave();', ''],
+    ['data-layers/typeorm/pool/pool-reserve', 'if (!this.waiters.delete(admit)) this.leave();', ''],
     ofReserve('gives no place to an aborted waiter'),
   ),
   layerThat(
     'counts the time in the reserve as waiting',
-    ['typeorm/connections/pool-reserve', 'wait.prolong(performance.now() - since);', ''],
+    ['data-layers/typeorm/pool/pool-reserve', 'wait.prolong(performance.now() - since);', ''],
     ofReserve('leaves a call all of its wait time'),
   ),
   layerThat(
     "releases a runner outside its caller's context",
-    ['typeorm/connections/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
+    ['data-layers/typeorm/pool/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
     test('typeorm/tenants/clean-up.guard', "is released in its caller's context"),
   ),
   layerThat(
     'lets a wrapped copy join',
-    ['typeorm/patched/source-methods', ' && copy.createQueryRunner === original.createQueryRunner', ''],
+    [
+      'data-layers/typeorm/patches/source-methods',
+      ' && copy.createQueryRunner === original.createQueryRunner',
+      '',
+    ],
     test(
       'typeorm/tenants/copies.guard',
       'gives a wrapper of its own a connection',
@@ -87,12 +91,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     "tells a runner's commit in the call's context",
-    ['typeorm/runners/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
+    ['data-layers/typeorm/joining/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
     EVENTS,
   ),
   layerThat(
     'lets an end hook wait for ever',
-    ['typeorm/patched/source-methods', 'waitsForPool(runner)', 'false'],
+    ['data-layers/typeorm/patches/source-methods', 'waitsForPool(runner)', 'false'],
     test(
       'typeorm/tenants/full-pools.guard',
       'succeed if an end hook awaits a query',
@@ -102,7 +106,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'takes the connection of a hook in a pool that moves',
-    ['typeorm/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
+    ['data-layers/typeorm/internals/data-source-record', 'nextRequestOf(dataSource)', 'dataSource'],
     test('typeorm/tenants/full-pools.guard', 'keep the tenant of a hook that waits in', 'beside other code'),
   ),
   pastTheGate('Prisma', 'prisma/client', 'gate.query(', 'prisma'),
@@ -111,13 +115,13 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   pastTheGate('Kysely', 'kysely/client', 'return gate.query(', 'query-builders'),
   pastTheGate(
     'Sequelize',
-    'sequelize/sequelize-layer',
+    'data-layers/sequelize/sequelize-layer',
     'gateOf(route, !given || route.isJoined === true).query(',
     'other-clients',
   ),
   layerThat(
     'sends the queries of MikroORM past the gate',
-    ['mikro-orm/route-kysely', '  routeKysely(tx, kysely, gate as ClientGate<Kysely>);\n', ''],
+    ['data-layers/mikro-orm/route-kysely', '  routeKysely(tx, kysely, gate as ClientGate<Kysely>);\n', ''],
     test(
       'contract/transactions/postgres/other-clients',
       'a statement that would commit is refused',

@@ -49,7 +49,7 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "runs an entity's getter",
-    ['data-layers/typeorm/joining/savepoint-manager', 'Reflect.get : ownValue', 'Reflect.get : Reflect.get'],
+    ['data-layers/typeorm/runners/savepoint-manager', 'Reflect.get : ownValue', 'Reflect.get : Reflect.get'],
     TYPEORM,
     'keeps the column of a lazy relation named manager',
   ),
@@ -71,7 +71,7 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards no commit after a refusal that is caught',
-    ['transactions/level', 'this.living.flaw ??= refusal;', ''],
+    ['transactions/state/level', 'this.effective.deferredError ??= refusal;', ''],
     [GUARDED, 'PostgreSQL in a transaction that began unseen, with a plain lock'],
     'fails that transaction, although the refusal is caught',
   ),
@@ -95,19 +95,19 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards a second write under a lost lock, too',
-    ['transactions/guards/writes', 'if (!isRefused)', 'if (false)'],
+    ['transactions/guards/write-tracker', 'if (!isRefused)', 'if (false)'],
     [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
     'is stored after an earlier write',
   ),
   mutant(
     'takes a failed write for the first',
-    ['transactions/guards/writes', 'if (!isRefused)', 'if (true)'],
+    ['transactions/guards/write-tracker', 'if (!isRefused)', 'if (true)'],
     ['orms/watched-clients', 'PostgreSQL of Knex under a lock that is lost'],
     'refuses a write that follows a failed one',
   ),
   mutant(
     'takes a call that was rolled back for the first write',
-    ['transactions/guards/writes', 'transaction.isCommitted ||', 'true ||'],
+    ['transactions/guards/write-tracker', 'transaction.isCommitted ||', 'true ||'],
     [GUARDED, 'PostgreSQL of a call without a transaction that has lost its lock'],
     'is refused if it follows a transactional call that was rolled back',
   ),

@@ -79,7 +79,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'serves the last first, in memory',
     edits: [
       {
-        file: `${LOCK}/contracts/arrival-queue.ts`,
+        file: `${LOCK}/utils/arrival-queue.ts`,
         find: 'return this.head?.item;',
         replace: 'return this.tail?.item;',
       },
@@ -94,7 +94,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'ignores the limits of the holders, in memory',
     edits: [
       {
-        file: `${LOCK}/contracts/fifo-mutex.ts`,
+        file: `${LOCK}/utils/fifo-mutex.ts`,
         find: 'Math.min(limit, this.limits[0] ?? Infinity)',
         replace: 'limit',
       },
@@ -109,7 +109,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'keeps readers waiting for a writer that gave up, in memory',
     edits: [
       {
-        file: `${LOCK}/contracts/fifo-mutex.ts`,
+        file: `${LOCK}/utils/fifo-mutex.ts`,
         find: 'reject(signal.reason as Error);\n          this.admitWaiters();',
         replace: 'reject(signal.reason as Error);',
       },
@@ -124,13 +124,13 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'lets a reader write inside its own shared lock',
     edits: [
       {
-        file: `${LOCK}/core/tree/hold.ts`,
+        file: `${LOCK}/core/call-tree/hold.ts`,
         find: 'if ((wanted ?? 1) >= (held ?? 1)) return;',
         replace: 'if (key !== undefined) return;',
       },
     ],
     caughtBy: {
-      file: `${LOCK}/core/calls/lock-executor.spec.ts`,
+      file: `${LOCK}/core/execution/lock-executor.spec.ts`,
       title: 'refuses a nested call with a lower limit',
       because: /LockConfigurationError/,
     },
@@ -237,7 +237,7 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: `${LOCK}/core/calls/lock-executor.spec.ts`,
+      file: `${LOCK}/core/execution/lock-executor.spec.ts`,
       title: 'is committed before the lock is released',
       because: /- +"commit",\n +"release stock:1",\n\+ +"commit",/,
     },

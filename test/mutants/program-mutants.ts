@@ -26,7 +26,11 @@ function mutant(
 export const PROGRAM_MUTANTS: readonly Mutant[] = [
   mutant(
     "lends a listener its sender's key at once",
-    ['core/calls/senders', 'if (sender === undefined) return undefined;', 'if (true) return undefined;'],
+    [
+      'core/features/events/listener-delay',
+      'if (sender === undefined) return undefined;',
+      'if (true) return undefined;',
+    ],
     SALES,
     /an update is lost/,
   ),
@@ -39,7 +43,7 @@ export const PROGRAM_MUTANTS: readonly Mutant[] = [
   mutant(
     "lets a runner's reset take the role of another",
     [
-      'data-layers/typeorm/runners/hook-settings',
+      'data-layers/typeorm/runners/session-settings',
       'last !== undefined && isDeepStrictEqual(last.query, query)) last.',
       'false) last.',
     ],

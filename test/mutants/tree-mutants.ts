@@ -32,9 +32,9 @@ function batchThat(
 ): Mutant {
   return {
     name: `batch: ${name}`,
-    edits: [{ file: `libs/lock/src/core/calls/${file}.ts`, find, replace }],
+    edits: [{ file: `libs/lock/src/${file}.ts`, find, replace }],
     caughtBy: {
-      file: 'libs/lock/src/core/calls/batches/batches.spec.ts',
+      file: 'libs/lock/src/core/features/batches/batches.spec.ts',
       title,
       because: /expect\(received\)/,
     },
@@ -46,20 +46,20 @@ const OTHER_ROWS = /deep equality/;
 export const TREE_MUTANTS: readonly Mutant[] = [
   without(
     'lets siblings run side by side',
-    ['core/tree/hold', 'loan.queueAt(this.turns, wish);', ''],
+    ['core/call-tree/hold', 'loan.queueAt(this.turns, wish);', ''],
     'siblings take turns',
     /Expected: 10/,
   ),
   without(
     'commits before the work that has begun',
-    ['transactions/transaction', 'while (this.isOpen && !this.isSettled)', 'while (false)'],
+    ['transactions/state/transaction', 'while (this.isOpen && !this.isSettled)', 'while (false)'],
     'the commit waits for the queries',
     /deep equality|too late/,
   ),
   without(
     'lets work write after a rollback',
     [
-      'transactions/transaction',
+      'transactions/state/transaction',
       'if (this.refuses(request, mayBeLate)) throw this.refusal();',
       "if (this.refuses(request, mayBeLate) && purpose !== 'write') throw this.refusal();",
     ],
@@ -70,44 +70,44 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'keeps later work in a committed transaction',
-    ['transactions/transaction', "state === 'committed' ? 'kept' : 'undone'", "'undone'"],
+    ['transactions/state/transaction', "state === 'committed' ? 'kept' : 'undone'", "'undone'"],
     'work after the commit',
     /too late/,
   ),
   without(
     'lets savepoints share the connection',
-    ['transactions/connection-queue', "? 'first' : level.living", "? 'first' : 'first'"],
+    ['transactions/state/connection-queue', "? 'first' : level.effective", "? 'first' : 'first'"],
     'a savepoint that fails',
     /deep equality|beside it/,
   ),
   without(
     'undoes the write of a guest in silence',
-    ['transactions/savepoint-stack', ' || each.harmsOthers', ''],
+    ['transactions/state/savepoint-stack', ' || each.harmsOthers', ''],
     'the call fails when a rollback undoes the write',
     /resolved instead of rejected/,
   ),
   without(
     'keeps the writes of a nested call that throws',
-    ['transactions/transaction', 'hasLevel && this.isOpen ?', 'this.isOpen ?'],
+    ['transactions/state/transaction', 'hasLevel && this.isOpen ?', 'this.isOpen ?'],
     'a nested call on stock is undone',
     OTHER_ROWS,
   ),
   without(
     'releases before the application’s commit',
-    ['core/tree/lending', 'wish.limit === undefined || transaction.begunBy', 'transaction.begunBy'],
+    ['core/call-tree/reentrancy', 'wish.limit === undefined || transaction.begunBy', 'transaction.begunBy'],
     'a lock lasts until the application',
     /would release the lock before the commit/,
   ),
   without(
     'leaves the transaction of a lost lease open',
-    ['transactions/transaction', "signal.addEventListener('abort', check);", ''],
+    ['transactions/state/transaction', "signal.addEventListener('abort', check);", ''],
     'the next call runs after forceRelease',
     /open transaction of an earlier holder/,
   ),
   without(
     'keeps outsideLocks inside',
     [
-      'core/tree/ways-out',
+      'core/context/outside-locks',
       'runAt(undefined, senders.getStore() ? () => senders.run(undefined, outside) : outside)',
       'work()',
     ],
@@ -116,23 +116,23 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'runs afterCommit after a rollback',
-    ['core/tree/ways-out', "if (outcomes.includes('undone')) return;", ''],
+    ['core/context/outside-locks', "if (outcomes.includes('undone')) return;", ''],
     'afterCommit never runs',
     /Expected number of calls: 0/,
   ),
   batchThat(
     'keeps the context of the request that loaded the library',
-    ['batches/empty-context', 'Reflect.set(resource, key, undefined);', 'continue;'],
+    ['utils/empty-context', 'Reflect.set(resource, key, undefined);', 'continue;'],
     'nor in that of the request that loaded the library',
   ),
   batchThat(
     'sells the items of a call that hung up',
-    ['batches/batches', 'this.queue.delete(call);', ''],
+    ['core/features/batches/batches', 'this.queue.delete(call);', ''],
     'by its signal, and keeps the position for the others',
   ),
   batchThat(
     'joins a call inside another lock',
-    ['lock-runtime', '.some(isInside)) return false;', '.some(isInside)) return true;'],
+    ['core/runtime/lock-runtime', '.some(isInside)) return false;', '.some(isInside)) return true;'],
     'no call inside another lock, which runs alone and in its context',
   ),
 ];

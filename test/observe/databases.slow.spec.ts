@@ -6,7 +6,7 @@ import { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
-import type { Overview } from '../../libs/lock/src/observe/watch/picture.types';
+import type { Overview } from '../../libs/lock/src/observe/watch/model/dashboard.types';
 
 interface Server {
   readonly locks: LockService;

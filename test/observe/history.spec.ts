@@ -4,7 +4,7 @@ import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { LockBusyError } from '../../libs/lock/src/contracts/lock-error';
 import type { LockStrategyFactory } from '../../libs/lock/src/contracts/lock-strategy';
-import { LockService } from '../../libs/lock/src/core/calls/lock.service';
+import { LockService } from '../../libs/lock/src/core/service/lock.service';
 import { redisLock } from '../../libs/lock/src/entries/redis';
 import { Leader } from '../../libs/lock/src/index';
 import { LockModule } from '../../libs/lock/src/nest/module/lock.module';

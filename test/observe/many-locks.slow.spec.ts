@@ -5,12 +5,12 @@ import { Random } from '../support/random';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { LockBusyError } from '../../libs/lock/src/contracts/lock-error';
 import type { LockStrategy, LockStrategyFactory } from '../../libs/lock/src/contracts/lock-strategy';
-import { LockService } from '../../libs/lock/src/core/calls/lock.service';
+import { LockService } from '../../libs/lock/src/core/service/lock.service';
 import { redisLock } from '../../libs/lock/src/entries/redis';
 import { LockModule } from '../../libs/lock/src/nest/module/lock.module';
 import { memoryLock } from '../../libs/lock/src/stores/memory/index';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
-import { headlineOf } from '../../libs/lock/src/observe/watch/words';
+import { headlineOf } from '../../libs/lock/src/observe/watch/model/formatting';
 
 const LONG = { ttl: 6_000_000, waitTime: 6_000_000 };
 const named = (name: string, length: number): string[] =>

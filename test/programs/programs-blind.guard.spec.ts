@@ -6,7 +6,7 @@ jest.mock('../../libs/lock/src/sql/statements', () => ({
   tableWrittenBy: () => undefined,
 }));
 
-jest.mock('../../libs/lock/src/transactions/patience', () => ({
+jest.mock('../../libs/lock/src/transactions/state/interleave-delays', () => ({
   LOOK_INTERVAL_MS: 0,
   MANUAL_PATIENCE_MS: 0,
   QUERY_PATIENCE_MS: 0,

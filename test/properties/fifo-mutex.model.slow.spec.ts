@@ -1,5 +1,5 @@
 /** The mutex gives the same turns as a sorted list, whatever its callers do. */
-import { FifoMutex } from '../../libs/lock/src/contracts/fifo-mutex';
+import { FifoMutex } from '../../libs/lock/src/utils/fifo-mutex';
 import { Random } from '../support/random';
 
 interface Caller {

@@ -6,8 +6,8 @@ import {
   MAX_KEY_BYTES,
   resourceOf,
   unescapeSegment,
-} from '../../libs/lock/src/contracts/lock-key';
-import { compileKeyTemplate, type KeyTemplate } from '../../libs/lock/src/core/method/method-key';
+} from '../../libs/lock/src/contracts/keys/lock-key';
+import { compileKeyTemplate, type KeyTemplate } from '../../libs/lock/src/core/decorators/method-key';
 import { stateKey } from '../../libs/lock/src/stores/redis/lock-route';
 import { alikeTexts, hostileText } from './hostile-text';
 

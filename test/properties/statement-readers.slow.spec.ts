@@ -15,7 +15,7 @@ import {
   withoutQuoted,
   type SqlFamily,
 } from '../../libs/lock/src/sql/statements';
-import { effectOf } from '../../libs/lock/src/transactions/guards/effects';
+import { effectOf } from '../../libs/lock/src/sql/statement-effects';
 
 const WORDS = [
   ...'SELECT select WITH INSERT UPDATE DELETE INTO FROM WHERE FOR CALL SET RESET reset USE DO COMMIT ROLLBACK TO SAVEPOINT'.split(

@@ -11,7 +11,7 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
-import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 
 const DAYS_8 = 8 * 86_400_000;

@@ -1,7 +1,7 @@
 /** The question reads PostgreSQL's node trees, whose form may change. So CI runs this file on each supported version. */
 import { Client } from 'pg';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
-import { TransactionSource } from '../../libs/lock/src/transactions/transaction-source';
+import { TransactionSource } from '../../libs/lock/src/transactions/state/transaction-source';
 import { askTenantCatalog } from '../../libs/lock/src/sql/tenant-catalog';
 
 let server: SharedServer;

@@ -4,7 +4,7 @@ import { ConsoleLogger } from '@nestjs/common';
 import { LockEvents, outsideLocks, type LockService } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { connectionsInUse } from '../../libs/lock/src/data-layers/typeorm/pools';
+import { connectionsInUse } from '../../libs/lock/src/data-layers/typeorm/internals/pools';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';

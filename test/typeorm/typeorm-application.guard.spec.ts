@@ -16,7 +16,7 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
-import { LockSession } from '../../libs/lock/src/data-layers/typeorm/connections/lock-session';
+import { LockSession } from '../../libs/lock/src/data-layers/typeorm/session/lock-session';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';

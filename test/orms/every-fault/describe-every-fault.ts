@@ -2,7 +2,7 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import { npmVersion } from 'drizzle-orm/version';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
-import { databaseTextOf } from '../../../libs/lock/src/transactions/failures';
+import { databaseTextOf } from '../../../libs/lock/src/transactions/state/failures';
 import postgresJs from '../../../node_modules/postgres/package.json';
 import { eventually } from '../../support/eventually';
 import { printed } from '../../support/printed';

@@ -15,7 +15,7 @@ import { INJECTED, isInjected, type InjectedName } from '../../support/orms/inje
 import { isOrm, ORMS } from '../../support/orms/orms';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { LAYERS, RAW_QUERIES, type Setup } from '../applications';
-import { recordOf } from '../../../libs/lock/src/data-layers/typeorm/data-source-record';
+import { recordOf } from '../../../libs/lock/src/data-layers/typeorm/internals/data-source-record';
 
 type Work = (handle: unknown) => Promise<void>;
 

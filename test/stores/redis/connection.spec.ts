@@ -6,7 +6,7 @@ import { stateKey } from '../../../libs/lock/src/stores/redis/lock-route';
 import { LocalClock } from '../../../libs/lock/src/stores/redis/local-clock';
 import type { ScriptName } from '../../../libs/lock/src/stores/redis/lock-route.types';
 import { Connection } from '../../../libs/lock/src/stores/redis/connection/connection';
-import { askServer } from '../../../libs/lock/src/stores/redis/connection/server-facts';
+import { askServer } from '../../../libs/lock/src/stores/redis/connection/server-info';
 
 const STATE = stateKey('lock:', 'stock:1');
 const KEYS = [STATE, `${STATE}:queue`];

@@ -1,4 +1,4 @@
-import { PooledConnection } from '../../../libs/lock/src/data-layers/typeorm/connections/connections';
+import { PooledConnection } from '../../../libs/lock/src/data-layers/typeorm/pool/pooled-connection';
 
 const ATTEMPTS = 20;
 

@@ -1,8 +1,8 @@
 import { describeOnDatabases } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { inOrder } from '../../../libs/lock/src/sql/script';
-import { ConnectionGate } from '../../../libs/lock/src/data-layers/typeorm/connections/connection-gate';
-import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { ConnectionGate } from '../../../libs/lock/src/data-layers/typeorm/pool/connection-gate';
+import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 
 const never = new AbortController().signal;
 const patient = { waitTime: 10_000, signal: never };

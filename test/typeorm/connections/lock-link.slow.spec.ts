@@ -1,8 +1,8 @@
 import { describeOnDatabases, outcome } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
-import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-database';
-import { LockLink } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-link';
-import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/connections/wait-limit';
+import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
+import { LockLink } from '../../../libs/lock/src/data-layers/typeorm/session/lock-link';
+import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/wait-limit';
 
 describeOnDatabases('a transaction of a lock', (bench) => {
   it('is lost at once when its connection ended after the begin', async () => {

@@ -5,8 +5,8 @@ import { TcpProxy } from '../../support/tcp-proxy';
 import { eventually } from '../../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
-import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-database';
-import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/connections/wait-limit';
+import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
+import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/wait-limit';
 import { notRun } from '../../support/not-run';
 
 const TTL = 1_000;

@@ -7,7 +7,7 @@ import { eventually } from '../../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
 import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
 import { Stock } from '../../support/typeorm/stock.entity';
-import type { LockLink } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-link';
+import type { LockLink } from '../../../libs/lock/src/data-layers/typeorm/session/lock-link';
 
 beforeAll(() => void Logger.overrideLogger(false));
 

@@ -2,7 +2,7 @@ import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promi
 import { eventually } from '../../support/eventually';
 import { notRun } from '../../support/not-run';
 import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
-import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 
 const TRY = { waitTime: 0 };
 

@@ -5,7 +5,7 @@ import { contextOf } from '../../support/typeorm/lock-data-source';
 import { Stock } from '../../support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../libs/lock/src/contracts/lock-strategy';
 import { InstallDistributedLock1798156800000 } from '../../../libs/lock/src/entries/typeorm';
-import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/connections/lock-database';
+import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { notRun } from '../../support/not-run';
 
 /** An hour less is what the session reads from then on, of a pool that has one connection. */

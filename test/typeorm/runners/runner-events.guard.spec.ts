@@ -1,6 +1,6 @@
 import { afterCommit } from 'nestjs-distributed-lock';
 import type { QueryRunner } from 'typeorm';
-import { recordOf } from '../../../libs/lock/src/data-layers/typeorm/data-source-record';
+import { recordOf } from '../../../libs/lock/src/data-layers/typeorm/internals/data-source-record';
 import { eventually } from '../../support/eventually';
 import { onRunnersOf, unwrapAll, wrap } from '../tenants/hooks';
 import { addBuses, BUSES, unitOfWork } from './event-buses';

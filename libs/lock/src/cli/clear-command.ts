@@ -4,7 +4,7 @@
  * With `--json`, `clear-typeorm` counts the rows `found`, `deleted` and `left`, the last as `locked`, `heldAtLeast` and `ticks`. `cleared`
  * is false if a key was still locked, or the user didn't confirm.
  */
-import { printable } from '../contracts/lock-key.js';
+import { printable } from '../contracts/keys/lock-key.js';
 import { errorText } from '../sql/failures.js';
 import { TypeormRows } from '../sql/typeorm-rows.js';
 import {
@@ -13,10 +13,10 @@ import {
   type SqlDriver,
   type SqlResult,
 } from '../stores/sql/drivers/driver.js';
-import { count, duration } from '../observe/watch/words.js';
+import { count, duration } from '../observe/watch/model/formatting.js';
 import { type ClearCommand, ExitCode } from './command-line.js';
 import { lockTableAt, type LockTableAccess } from './lock-table-access.js';
-import type { Surroundings } from './surroundings.js';
+import type { Surroundings } from './command-io.js';
 import { inTime, UnreachableError, unusable } from './unreachable.js';
 
 /**

@@ -1,7 +1,7 @@
-import { maskSettings } from '../contracts/secrets.js';
+import { maskSettings } from '../utils/secrets.js';
 import { ExitCode, HELP, ignoredFlags, readCommandLine, UsageError } from './command-line.js';
 import { schemaScript } from './schema-script.js';
-import type { Surroundings } from './surroundings.js';
+import type { Surroundings } from './command-io.js';
 import { UnreachableError } from './unreachable.js';
 
 /** Runs one command, and leaves nothing open behind it. */

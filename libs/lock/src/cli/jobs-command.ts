@@ -3,15 +3,15 @@
  * up.
  */
 import type { JobRecord } from '../contracts/job-record.js';
-import { printable } from '../contracts/lock-key.js';
-import { maskSettings } from '../contracts/secrets.js';
-import { storedKey } from '../contracts/stored-key.js';
-import { forgetJob, listJobs } from '../core/jobs/job-records.js';
-import { count } from '../observe/watch/words.js';
+import { printable } from '../contracts/keys/lock-key.js';
+import { maskSettings } from '../utils/secrets.js';
+import { storedKey } from '../contracts/keys/stored-key.js';
+import { forgetJob, listJobs } from '../core/features/jobs/job-records.js';
+import { count } from '../observe/watch/model/formatting.js';
 import { ExitCode, type JobCommand } from './command-line.js';
 import { jobsText } from './jobs-text.js';
 import type { Store } from './store.js';
-import type { Surroundings } from './surroundings.js';
+import type { Surroundings } from './command-io.js';
 import { jsonOf } from './text.js';
 import { answerOf, withStore } from './with-store.js';
 

@@ -1,6 +1,6 @@
 import type { JobRecord, JobRun } from '../contracts/job-record.js';
-import { errorText } from '../core/jobs/error-facts.js';
-import { count, duration } from '../observe/watch/words.js';
+import { errorText } from '../core/diagnostics/error-summary.js';
+import { count, duration } from '../observe/watch/model/formatting.js';
 import { textOf } from './text.js';
 
 const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEXT DUE', 'TOOK'] as const;

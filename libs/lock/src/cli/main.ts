@@ -1,10 +1,10 @@
 #!/usr/bin/env node
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
-import { withoutSecrets } from '../contracts/secrets.js';
+import { withoutSecrets } from '../utils/secrets.js';
 import { runCommand } from './command.js';
 import { ExitCode } from './command-line.js';
-import type { Surroundings } from './surroundings.js';
+import type { Surroundings } from './command-io.js';
 
 /*
  * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an application:

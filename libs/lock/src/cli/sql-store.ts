@@ -1,7 +1,7 @@
 import { LockUnavailableError } from '../contracts/lock-error.js';
-import type { PostedNotice } from '../contracts/lock-notices.js';
-import { isTableError } from '../contracts/table-errors.js';
-import { postersOf, stateFrom } from '../observe/watch/notices.js';
+import type { PostedNotice } from '../contracts/trouble-notices.js';
+import { isTableError } from '../contracts/internal/table-errors.js';
+import { postersOf, stateFrom } from '../observe/watch/trouble-notices.js';
 import { errorText } from '../sql/failures.js';
 import { NoticeTable } from '../sql/notice-table.js';
 import type { PurgedDatabase } from '../sql/table-purge.js';

@@ -1,4 +1,4 @@
-import { maskSettings } from '../contracts/secrets.js';
+import { maskSettings } from '../utils/secrets.js';
 import type { Command } from './command-line.js';
 
 /** The store gave no useful answer. */

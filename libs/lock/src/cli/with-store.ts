@@ -1,9 +1,9 @@
 import { Logger } from '@nestjs/common'; // oxlint-disable-line no-restricted-imports
 import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
-import { isTableError } from '../contracts/table-errors.js';
+import { isTableError } from '../contracts/internal/table-errors.js';
 import { type Command, UsageError } from './command-line.js';
 import type { Store } from './store.js';
-import type { Surroundings } from './surroundings.js';
+import type { Surroundings } from './command-io.js';
 import { inTime, unusable } from './unreachable.js';
 
 type Access = Pick<Command, 'address' | 'timeout'>;

@@ -1,4 +1,4 @@
-import { maskSecrets, maskSettings, withoutSecrets } from './secrets.js';
+import { maskSecrets, maskSettings, withoutSecrets } from '../utils/secrets.js';
 
 /** The call that failed, in every {@link LockError}. */
 export interface LockErrorContext {

@@ -1,6 +1,11 @@
 /** The list of the clients other than TypeORM. A new one is added here. */
-import { attempt } from '../contracts/proxied-providers.js';
-import type { ClientWatch, DatabaseClient, KnownClient, RawQuery } from '../contracts/database-client.js';
+import { attempt } from '../utils/provider-proxies.js';
+import type {
+  ClientWatch,
+  DatabaseClient,
+  KnownClient,
+  RawQuery,
+} from '../contracts/internal/database-client.js';
 import type { LockIntegrations } from '../contracts/integrations.js';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { DRIZZLE } from './drizzle/client.js';

@@ -12,7 +12,7 @@
  */
 import { randomBytes } from 'node:crypto';
 import { unescape } from 'node:querystring';
-import type { Notice, PostedNotice } from '../contracts/lock-notices.js';
+import type { Notice, PostedNotice } from '../contracts/trouble-notices.js';
 import { encodeRecord } from './job-table.js';
 import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
 import { BEAT_MS } from './notice-timer.js';

@@ -1,6 +1,6 @@
 import { clearTimeout, setTimeout } from 'node:timers';
 import { LockConfigurationError } from '../contracts/lock-error.js';
-import { Logger } from '../contracts/logger.js';
+import { Logger } from '../utils/logger.js';
 
 /** Milliseconds between two posts of a process. */
 export const BEAT_MS = 2_000;

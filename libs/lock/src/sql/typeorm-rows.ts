@@ -6,8 +6,8 @@
  * - **No lock ends.** A row stays while it has a holder, a `holdAtLeast` or a claimed tick.
  * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
  */
-import { resourceOf } from '../contracts/lock-key.js';
-import { storedForms } from '../contracts/stored-key.js';
+import { resourceOf } from '../contracts/keys/lock-key.js';
+import { storedForms } from '../contracts/keys/stored-key.js';
 import { hasCode } from './failures.js';
 import { asciiName, lockIdentity, type LockTable } from './lock-table.js';
 import { literal as mysqlLiteral } from './mysql-family/mysql-family.js';

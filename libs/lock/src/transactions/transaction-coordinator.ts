@@ -1,15 +1,15 @@
-import type { LockDefaults } from '../contracts/lock-call-options.js';
+import type { LockDefaults } from '../contracts/options/lock-options.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
-import type { HoldingCall } from '../core/calls/calls-around.js';
-import type { CallTransactions, Coordinator } from '../core/calls/coordinator.js';
-import type { LockCall } from '../core/calls/lock-call.js';
-import { currentFrame, runAt } from '../core/tree/frames.js';
-import { foreignPlacement } from '../core/tree/ways-out.js';
-import { carriedBy, failedAmong, levelOf, type Carried } from './carriers.js';
-import { carriedInside } from './context-arguments.js';
-import { isLevelFrame } from './transaction.js';
+import type { HoldingCall } from '../core/call/holding-call.js';
+import type { CallTransactions, Coordinator } from '../core/call/transaction-port.js';
+import type { CallSpec } from '../core/call/call-spec.js';
+import { currentFrame, runAt } from '../core/call-tree/frames.js';
+import { ambientTransactionRunner } from '../core/context/outside-locks.js';
+import { findHandleTarget, failedAmong, levelOf, type HandleTarget } from './handle-registry.js';
+import { findNestedHandles } from './handles-in-arguments.js';
+import { isLevelFrame } from './state/transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
-import { refusalInUnseen } from './guards/unseen-transactions.js';
+import { refusalInUnseen } from './guards/untracked-transactions.js';
 
 /** Connects the calls of one application to its transactions. */
 export class TransactionCoordinator implements Coordinator {
@@ -23,14 +23,17 @@ export class TransactionCoordinator implements Coordinator {
     return this.configured?.isActive(dataSource) === true;
   }
 
-  isGivenTransaction({ args }: LockCall): boolean {
-    return (args !== undefined && carriedBy(args) !== undefined) || foreignPlacement(args) !== undefined;
+  isGivenTransaction({ args }: CallSpec): boolean {
+    return (
+      (args !== undefined && findHandleTarget(args) !== undefined) ||
+      ambientTransactionRunner(args) !== undefined
+    );
   }
 
   place<T>(
-    call: LockCall,
+    call: CallSpec,
     start: () => Promise<T>,
-    isTransactional: (call: LockCall) => boolean,
+    isTransactional: (call: CallSpec) => boolean,
     defaults?: LockDefaults,
   ): Promise<T> {
     // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
@@ -38,7 +41,7 @@ export class TransactionCoordinator implements Coordinator {
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
     const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
     const found = { isEvent: call.eventSource !== undefined, mayBeUnseen };
-    const placement = foreignPlacement(call.args, found);
+    const placement = ambientTransactionRunner(call.args, found);
     const checked = (): Promise<T> => {
       const refusal = found.mayBeUnseen ? refusalInUnseen(call, defaults) : undefined;
       return refusal === undefined ? start() : Promise.reject(refusal);
@@ -48,7 +51,7 @@ export class TransactionCoordinator implements Coordinator {
   }
 
   carriedBy(values: readonly unknown[]): object | undefined {
-    return carriedBy(values)?.transaction;
+    return findHandleTarget(values)?.transaction;
   }
 
   placeInPool(dataSource?: string): object | undefined {
@@ -60,17 +63,17 @@ export class TransactionCoordinator implements Coordinator {
   }
 }
 
-function givenTo(call: LockCall, isTransactional: (call: LockCall) => boolean): readonly Carried[] {
+function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): readonly HandleTarget[] {
   const { args = [], eventSource, batch } = call;
-  const carried = carriedBy(args);
+  const carried = findHandleTarget(args);
   if (carried !== undefined) return [carried];
   // The sender of an event doesn't wait for its handler, and a batch does the work of several callers.
   if (eventSource !== undefined || batch !== undefined) return [];
-  const inside = carriedInside(args);
+  const inside = findNestedHandles(args);
   return inside.length > 0 && isTransactional(call) ? inside : [];
 }
 
-function enterAll<T>(given: readonly Carried[], start: () => Promise<T>): Promise<T> {
+function enterAll<T>(given: readonly HandleTarget[], start: () => Promise<T>): Promise<T> {
   const carried = given.at(0);
   if (carried === undefined) return outsideSuspended(start);
   return carried.transaction.enter(() => enterAll(given.slice(1), start), false, levelOf(carried));

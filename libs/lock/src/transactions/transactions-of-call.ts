@@ -5,13 +5,13 @@ import {
   type TransactionFence,
   type TransactionRequest,
 } from '../contracts/lock-transactions.js';
-import type { HoldingCall } from '../core/calls/calls-around.js';
-import { dataSourceOf, type CallTransactions, type MethodHooks } from '../core/calls/coordinator.js';
-import { currentFrame } from '../core/tree/frames.js';
-import type { Hold } from '../core/tree/hold.js';
-import { isCopyOfLoss, rolledBack } from './failures.js';
-import type { Level } from './level.js';
-import { isLevelFrame, levelAround, Transaction } from './transaction.js';
+import type { HoldingCall } from '../core/call/holding-call.js';
+import { dataSourceOf, type CallTransactions, type MethodHooks } from '../core/call/transaction-port.js';
+import { currentFrame } from '../core/call-tree/frames.js';
+import type { Hold } from '../core/call-tree/hold.js';
+import { isCopyOfLoss, rolledBack } from './state/failures.js';
+import type { Level } from './state/level.js';
+import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
 
 /**
  * The transactions of one call. The built-in data layers enter a {@link Transaction} when they begin one. A user's own strategy or

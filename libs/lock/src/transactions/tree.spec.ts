@@ -10,9 +10,9 @@ import {
 } from '../index.js';
 import { LockTestingModule, TestLocks } from '../entries/testing.js';
 import { gate } from '../testing/strategy-contract/checks.js';
-import { asAwaitedListeners, asListeners } from '../core/calls/senders.js';
-import { Level } from './level.js';
-import { Transaction } from './transaction.js';
+import { asAwaitedListeners, asListeners } from '../core/features/events/listener-delay.js';
+import { Level } from './state/level.js';
+import { Transaction } from './state/transaction.js';
 
 const nextTurn = realTurn;
 

@@ -1,7 +1,7 @@
-import { type Method } from '../../contracts/wrap-method.js';
+import { type Method } from '../../utils/wrap-method.js';
 import { familyOf, type Prepared, type Query } from './private-members.js';
 import type { QueryGate } from '../../contracts/data-layer.js';
-import { withText, type KnownClient, type ParameterGate } from '../../contracts/database-client.js';
+import { withText, type KnownClient, type ParameterGate } from '../../contracts/internal/database-client.js';
 import { rowsToEnd, type Connection } from './rows.js';
 import { copyOfValues } from '../shared/query-values.js';
 

@@ -1,6 +1,6 @@
 import type { InjectionToken } from '@nestjs/common';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
-import type { Settings } from '../../contracts/settings.js';
+import type { Settings } from '../../contracts/options/settings.js';
 import { unsupportedDatabase } from '../../sql/databases.js';
 import type { InjectedClientOptions } from '../shared/client-options.js';
 import { injectedTransactions, type ClientKind } from '../shared/injected-transactions.js';

@@ -9,12 +9,12 @@
  * | each such `tx`              | `transaction`                        | postgres.js makes savepoints past the session         |
  */
 import { guardClass } from '../shared/guard-class.js';
-import type { ClientWatch } from '../../contracts/database-client.js';
-import { hasMethods } from '../../contracts/private-members.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
-import { levelAround } from '../../transactions/transaction.js';
+import type { ClientWatch } from '../../contracts/internal/database-client.js';
+import { hasMethods } from '../../utils/private-members.js';
+import { processGlobal } from '../../utils/process-global.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
+import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { levelAround } from '../../transactions/state/transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
 import { DRIZZLE, PREPARING, SENDING } from './client.js';
@@ -67,7 +67,7 @@ interface Statement extends OpenStatement {
 }
 
 /** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
-const { pools, roots } = sharedByCopies('drizzle', () => ({
+const { pools, roots } = processGlobal('drizzle', () => ({
   pools: new WeakMap<object, object>(),
   roots: new WeakMap<object, Database>(),
 }));

@@ -8,11 +8,11 @@
  * | a `tx` without a callback       | `commit`                           | Knex would hide a refusal of that    |
  */
 import { guardClass } from '../shared/guard-class.js';
-import type { ClientWatch } from '../../contracts/database-client.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { begunByHand } from '../../transactions/layers/watched-orm.js';
-import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import type { ClientWatch } from '../../contracts/internal/database-client.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
+import { processGlobal } from '../../utils/process-global.js';
+import { begunByHand } from '../../transactions/layers/observed-orm.js';
+import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { familyOf, KNEX, type Knex } from './client.js';
 
@@ -37,7 +37,7 @@ export const KNEX_WATCH: ClientWatch = {
 };
 
 /** By their connections, because each savepoint has a client of its own. */
-const byConnection = sharedByCopies('knex', () => new WeakMap<object, WatchedTransaction>());
+const byConnection = processGlobal('knex', () => new WeakMap<object, WatchedTransaction>());
 
 /** Returns what all forms of this client share. `withUserParams()` copies the options. */
 export function guardKnex(knex: object): object {
@@ -78,7 +78,7 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
       own.endWith(tx.executionPromise).catch(() => undefined);
       wrapMethod(tx, 'commit', (commit, values) => {
         const ending = (commit(...values) as Promise<unknown>).then((answer) =>
-          own.flaw ? Promise.reject(own.flaw) : answer,
+          own.deferredError ? Promise.reject(own.deferredError) : answer,
         );
         // It never rejects in Knex, so callers may not await it.
         ending.catch(() => undefined);

@@ -1,5 +1,5 @@
-import { withText, type ClientGate, type KnownClient } from '../../contracts/database-client.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { withText, type ClientGate, type KnownClient } from '../../contracts/internal/database-client.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import type { SqlFamily } from '../../sql/statements.js';
 
 export const KYSELY: KnownClient = {

@@ -8,13 +8,13 @@
  * | each `tx`, and its executor              | the methods that send a statement, or copy them | a statement shows its transaction    |
  */
 import { guardClass } from '../shared/guard-class.js';
-import type { ClientWatch } from '../../contracts/database-client.js';
-import { hasMethods } from '../../contracts/private-members.js';
-import { ownerOf } from '../../contracts/proxied-providers.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { wrapMethod } from '../../contracts/wrap-method.js';
-import { begunByHand } from '../../transactions/layers/watched-orm.js';
-import { sendWatched, WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import type { ClientWatch } from '../../contracts/internal/database-client.js';
+import { hasMethods } from '../../utils/private-members.js';
+import { ownerOf } from '../../utils/provider-proxies.js';
+import { processGlobal } from '../../utils/process-global.js';
+import { wrapMethod } from '../../utils/wrap-method.js';
+import { begunByHand } from '../../transactions/layers/observed-orm.js';
+import { sendWatched, WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { familyOf, KYSELY, rawQueryOf, tapKysely, type Executor, type Kysely, type Tap } from './client.js';
 
@@ -98,4 +98,4 @@ function watchTransactions(client: Kysely): void {
 }
 
 /** One per watched client, and shared by its copies. */
-const watchedAdapters = sharedByCopies('kysely', () => new WeakSet<object>());
+const watchedAdapters = processGlobal('kysely', () => new WeakSet<object>());

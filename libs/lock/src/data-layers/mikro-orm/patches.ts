@@ -24,7 +24,7 @@ import {
   UnitOfWork,
   WrappedEntity,
 } from '@mikro-orm/core';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { noteCheck } from './entities/checked-versions.js';
 import { trackCommit } from './entities/flushes.js';
 import { noteJoins } from './entities/refresh/joins.js';

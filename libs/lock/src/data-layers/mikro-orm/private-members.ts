@@ -14,7 +14,7 @@ import {
   type EntityProperty,
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { missingMembers, missingMembersText } from '../../contracts/private-members.js';
+import { missingMembers, missingMembersText } from '../../utils/private-members.js';
 
 export const IS_VERSION_6 = Utils.getORMVersion().startsWith('6.');
 

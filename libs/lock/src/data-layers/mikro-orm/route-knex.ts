@@ -1,6 +1,6 @@
 /** The transactions of MikroORM 6. It begins and ends those of Knex by hand, and awaits their `executionPromise`. */
 import type { QueryGate } from '../../contracts/data-layer.js';
-import type { ClientGate } from '../../contracts/database-client.js';
+import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { nativesOf, routeKnex, type Knex } from '../knex/client.js';
 import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/open-savepoint.js';
 

@@ -1,7 +1,7 @@
 /** The transactions of MikroORM 7. It begins and ends those of Kysely by hand, and names savepoints by their depth. */
 import type { QueryGate } from '../../contracts/data-layer.js';
-import type { ClientGate } from '../../contracts/database-client.js';
-import { carriers } from '../../transactions/carriers.js';
+import type { ClientGate } from '../../contracts/internal/database-client.js';
+import { handleRegistry } from '../../transactions/handle-registry.js';
 import { routeKysely, type Kysely } from '../kysely/client.js';
 import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/open-savepoint.js';
 
@@ -74,7 +74,8 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
   // A savepoint outlives its rollback. Without a lock, the application may write in it, and end it again.
   // Under a lock, a second rollback to it does nothing.
   let isRolledBack = false;
-  const isLeftToKysely = (): boolean => isRolledBack && carriers.get(tx)?.transaction.isUnderLock === false;
+  const isLeftToKysely = (): boolean =>
+    isRolledBack && handleRegistry.get(tx)?.transaction.isUnderLock === false;
   return endWith(
     tx,
     async (name) => {

@@ -1,11 +1,11 @@
 /** MikroORM with or without its data layer. Its statements pass the guards in its own client, which is Knex in version 6, and Kysely in 7. */
-import type { ClientWatch } from '../../contracts/database-client.js';
+import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { LockError } from '../../contracts/lock-error.js';
-import { hasMethods } from '../../contracts/private-members.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
-import { WatchedOrm } from '../../transactions/layers/watched-orm.js';
-import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
-import { isInsideLock } from '../../transactions/transaction.js';
+import { hasMethods } from '../../utils/private-members.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
+import { WatchedOrm } from '../../transactions/layers/observed-orm.js';
+import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { isInsideLock } from '../../transactions/state/transaction.js';
 import { guardKnex, trackKnex } from '../knex/watch.js';
 import { guardKysely, trackKysely } from '../kysely/watch.js';
 import {

@@ -4,8 +4,8 @@
  * A query remembers its first answer, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
  * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
  */
-import { carriers, levelOf } from '../../transactions/carriers.js';
-import type { Level } from '../../transactions/level.js';
+import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
+import type { Level } from '../../transactions/state/level.js';
 import { QueryRuns, type Run } from './query-runs.js';
 import type { Handle, LazyQuery, Request } from './private-members.js';
 
@@ -45,7 +45,7 @@ export class BatchedQueries {
   }
 
   async send(queries: readonly LazyQuery[], savepoint: Handle): Promise<unknown[]> {
-    const level = carriers.get(savepoint)?.savepoint ?? { isUndone: false };
+    const level = handleRegistry.get(savepoint)?.savepoint ?? { isUndone: false };
     const results: unknown[] = [];
     for (const query of queries) {
       const runs = this.runs.get(query) ?? this.adopt(query, await this.firstRun(query, savepoint));
@@ -60,7 +60,7 @@ export class BatchedQueries {
     const answer = Promise.resolve(sendIn(savepoint, query));
     await Promise.allSettled([answer]);
     const wasAwaited = this.unused.has(savepoint);
-    return { answer, level: wasAwaited ? this.levels.get(answer) : carriers.get(savepoint)?.savepoint };
+    return { answer, level: wasAwaited ? this.levels.get(answer) : handleRegistry.get(savepoint)?.savepoint };
   }
 
   /** Makes later `await`s of the query follow the rules, too. */
@@ -94,6 +94,6 @@ function isRepeat(handle: Handle): handle is Repeat {
 
 /** The level of the running code in a transaction with locks. */
 function levelIn(handle: Handle | undefined): Level | undefined {
-  const carried = handle && carriers.get(handle);
+  const carried = handle && handleRegistry.get(handle);
   return carried?.transaction.hasLocks === true ? levelOf(carried) : undefined;
 }

@@ -1,6 +1,6 @@
 import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
-import type { KnownClient, ParameterGate, Undoable } from '../../contracts/database-client.js';
+import type { KnownClient, ParameterGate, Undoable } from '../../contracts/internal/database-client.js';
 import { guardRollbacks } from './rollback.js';
 import { QueryRuns, type Run } from './query-runs.js';
 

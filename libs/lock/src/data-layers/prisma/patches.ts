@@ -18,7 +18,7 @@
  * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
  * and extended clients that services keep. The driver adapter gets the queries of several requests as one.
  */
-import { wrapMethod } from '../../contracts/wrap-method.js';
+import { wrapMethod } from '../../utils/wrap-method.js';
 import type { Client } from './private-members.js';
 
 export type Patches = Pick<

@@ -12,7 +12,7 @@
  *
  * The last row is for code that awaits the queries of a failed batch to find the bad one. On PostgreSQL, a second failure would end its call.
  */
-import type { Undoable } from '../../contracts/database-client.js';
+import type { Undoable } from '../../contracts/internal/database-client.js';
 
 export interface Run {
   readonly answer: Promise<unknown>;

@@ -1,6 +1,6 @@
 /** Inside a lock, reads go to the primary, because a replica may lack what the last holder has written. */
-import { isInsideLock } from '../../transactions/transaction.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { isInsideLock } from '../../transactions/state/transaction.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
 /** `@prisma/extension-read-replicas` sends no query of a transaction to a replica. So it alone is told of one. */

@@ -2,8 +2,8 @@
  * Prisma gives a connection of `pg` back to the pool when its ROLLBACK has timed out unsent, and the next user commits that work. It
  * shows no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a connection.
  */
-import { READ_TIMEOUT } from '../../contracts/database-client.js';
-import { isFirstPatch, wrapMethod } from '../../contracts/wrap-method.js';
+import { READ_TIMEOUT } from '../../contracts/internal/database-client.js';
+import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 
 interface AdapterTransaction {
   readonly client?: { end?(): unknown };

@@ -9,11 +9,11 @@
 import { isProxy } from 'node:util/types';
 import { guardClass } from '../shared/guard-class.js';
 import type { Statement } from '../../contracts/data-layer.js';
-import type { ClientWatch } from '../../contracts/database-client.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { wrapMethod, type Method } from '../../contracts/wrap-method.js';
-import { runAt } from '../../core/tree/frames.js';
-import { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
+import type { ClientWatch } from '../../contracts/internal/database-client.js';
+import { processGlobal } from '../../utils/process-global.js';
+import { wrapMethod, type Method } from '../../utils/wrap-method.js';
+import { runAt } from '../../core/call-tree/frames.js';
+import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendIn } from './batched-queries.js';
 import { effectsOf } from './client.js';
@@ -42,7 +42,7 @@ export const PRISMA_WATCH: ClientWatch = {
     isProxy(tx) && '$queryRaw' in tx && !('$connect' in tx) && typeof tx['_activeProvider'] === 'string',
 };
 
-const byHandle = sharedByCopies('prisma', () => new WeakMap<Handle, WatchedTransaction>());
+const byHandle = processGlobal('prisma', () => new WeakMap<Handle, WatchedTransaction>());
 
 /** Returns what all forms of this client share. */
 export function guardPrisma(client: object): object {

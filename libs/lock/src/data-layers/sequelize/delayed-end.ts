@@ -1,6 +1,6 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
-import { runAt } from '../../core/tree/frames.js';
-import { hasConnection } from '../../transactions/own-frame.js';
+import { runAt } from '../../core/call-tree/frames.js';
+import { hasConnection } from '../../transactions/state/statement-context.js';
 import type { Transaction } from './sequelize-context.js';
 
 /**

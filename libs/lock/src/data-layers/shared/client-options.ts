@@ -1,7 +1,7 @@
 import type { InjectionToken } from '@nestjs/common';
-import { checkKnownOptions } from '../../contracts/known-options.js';
+import { checkKnownOptions } from '../../contracts/options/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { fromText } from '../../contracts/settings.js';
+import { fromText } from '../../contracts/options/settings.js';
 import type { DataLayerOptions } from '../../transactions/layers/layer-transactions.js';
 
 /**

@@ -1,9 +1,9 @@
 import { callbackify } from 'node:util';
 import { isPromise } from 'node:util/types';
-import type { Method } from '../../contracts/wrap-method.js';
-import { WatchedOrm, type OrmContext } from '../../transactions/layers/watched-orm.js';
-import type { WatchedTransaction } from '../../transactions/layers/watched-transaction.js';
-import { levelAround } from '../../transactions/transaction.js';
+import type { Method } from '../../utils/wrap-method.js';
+import { WatchedOrm, type OrmContext } from '../../transactions/layers/observed-orm.js';
+import type { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { levelAround } from '../../transactions/state/transaction.js';
 
 /** The transactions of one client without a data layer, which gives each callback a `tx`. */
 export class ClientTransactions implements OrmContext {

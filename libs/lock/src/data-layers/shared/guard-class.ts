@@ -1,6 +1,6 @@
-import { ownerOf } from '../../contracts/proxied-providers.js';
-import { isFirstPatch, wrapMethod, type Method } from '../../contracts/wrap-method.js';
-import { sendWatched, type WatchedSent } from '../../transactions/layers/watched-transaction.js';
+import { ownerOf } from '../../utils/provider-proxies.js';
+import { isFirstPatch, wrapMethod, type Method } from '../../utils/wrap-method.js';
+import { sendWatched, type WatchedSent } from '../../transactions/layers/observed-transaction.js';
 import { sendLazyQueriesOutside } from './lazy-queries.js';
 
 /**

@@ -12,19 +12,19 @@
  * code is. `injected-transactions.ts` finds the clients.
  */
 import type { BeginOptions, DataLayer, DataLayerTraits } from '../../contracts/data-layer.js';
-import type { Frame } from '../../core/tree/frames.js';
-import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
-import { carriers } from '../../transactions/carriers.js';
+import type { Frame } from '../../core/call-tree/frames.js';
+import { addContext, type AmbientContext } from '../../core/context/outside-locks.js';
+import { handleRegistry } from '../../transactions/handle-registry.js';
 import { refuseStricterIsolation } from '../../transactions/guards/isolation.js';
 import { isLayerLink, LayerLink } from '../../transactions/layers/layer-link.js';
 import { handleOfCall, sourceOf } from '../../transactions/layers/layer-observer.js';
 import type { LayerSource } from '../../transactions/layers/layer-source.js';
-import { levelAround, type Transaction } from '../../transactions/transaction.js';
+import { levelAround, type Transaction } from '../../transactions/state/transaction.js';
 
 export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> {
   protected readonly source: LayerSource;
   /** Gets the results of `outsideLocks()`. It works only while it has this reference. */
-  readonly context: ForeignContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
+  readonly context: AmbientContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
 
   /** @param defaultIsolation - the level that the client gives a transaction which names none */
   constructor(
@@ -103,8 +103,8 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     const option = isolation === undefined ? "Prisma's transactionOptions" : undefined;
     if (link.transaction.isOpen) refuseStricterIsolation(wanted, actual, option);
     return (tx) => {
-      const savepoint = carriers.get(tx)?.savepoint;
-      if (savepoint !== undefined) savepoint.isScope = true;
+      const savepoint = handleRegistry.get(tx)?.savepoint;
+      if (savepoint !== undefined) savepoint.ownsSettings = true;
       return work(tx);
     };
   }
@@ -123,7 +123,7 @@ function started<Query extends PromiseLike<unknown>>(query: Query): Query {
 
 /** @param tx - a handle that the layer has routed */
 export function linkOf(tx: object): LayerLink {
-  return layerLinkOf(carriers.get(tx)?.transaction);
+  return layerLinkOf(handleRegistry.get(tx)?.transaction);
 }
 
 function layerLinkOf(transaction: Transaction | undefined): LayerLink {

@@ -1,14 +1,14 @@
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
-import { runAt } from '../../core/tree/frames.js';
-import { addContext, type ForeignContext } from '../../core/tree/ways-out.js';
+import { processGlobal } from '../../utils/process-global.js';
+import { runAt } from '../../core/call-tree/frames.js';
+import { addContext, type AmbientContext } from '../../core/context/outside-locks.js';
 
 /** From now on, in the whole process. */
 export function sendLazyQueriesOutside(): void {
-  sharedByCopies('lazy-queries', () => addContext(LAZY_QUERIES));
+  processGlobal('lazy-queries', () => addContext(LAZY_QUERIES));
 }
 
 /** A lazy query that `outsideLocks()` returns is awaited inside the call again. There the guards would judge it, and it would miss its replica. */
-const LAZY_QUERIES: ForeignContext = {
+const LAZY_QUERIES: AmbientContext = {
   leave(work, from) {
     const result = work();
     if (from !== undefined && isLazyQuery(Object(result) as object)) sendOutside(result as LazyQuery);

@@ -9,9 +9,9 @@ import {
 import { HttpAdapterHost } from '@nestjs/core';
 import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
-import { logError } from '../../contracts/log-failure.js';
-import { Logger } from '../../contracts/logger.js';
-import { Throttle } from '../../core/calls/throttle.js';
+import { logError } from '../../utils/log-failure.js';
+import { Logger } from '../../utils/logger.js';
+import { Throttle } from '../../utils/log-throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';
 

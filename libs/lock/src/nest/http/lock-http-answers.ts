@@ -1,4 +1,4 @@
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import {
   BROKEN_TRANSACTION,
   ENDING_STATEMENT,
@@ -10,7 +10,7 @@ import {
   type LockError,
   type LockErrorCode,
 } from '../../contracts/lock-error.js';
-import { fromText, type Settings } from '../../contracts/settings.js';
+import { fromText, type Settings } from '../../contracts/options/settings.js';
 
 /**
  * The HTTP answers to errors of locks: `LockModule.forRoot({ http })`.

@@ -1,6 +1,6 @@
 import type { ArgumentsHost, HttpException } from '@nestjs/common';
 import { LockError } from '../../contracts/lock-error.js';
-import { sharedByCopies } from '../../contracts/shared-by-copies.js';
+import { processGlobal } from '../../utils/process-global.js';
 import { DistributedLockExceptionFilter } from './distributed-lock-exception.filter.js';
 import type { HttpResponse } from './http-response.js';
 
@@ -12,7 +12,7 @@ interface Filters {
   latest?: DistributedLockExceptionFilter;
 }
 
-const filters = sharedByCopies('http-filters', (): Filters => ({ byServer: new WeakMap() }));
+const filters = processGlobal('http-filters', (): Filters => ({ byServer: new WeakMap() }));
 
 /** Lets {@link toHttpException} answer with the options of this application. */
 export function noteFilter(filter: DistributedLockExceptionFilter): void {

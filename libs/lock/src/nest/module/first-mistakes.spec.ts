@@ -19,7 +19,7 @@ import { sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { strategyNameOf } from '../../contracts/factory-facts.js';
+import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
 
 /** No test connects to it. */
 const REDIS = 'redis://:s3cret@redis.invalid';

@@ -17,7 +17,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { readCommandLine } from '../../cli/command-line.js';
-import { readLockOptions, resolveLockOptions } from '../../contracts/lock-call-options.js';
+import { readLockOptions, resolveLockOptions } from '../../contracts/options/lock-options.js';
 import { readRedisOptions } from '../../stores/redis-server/redis-address.js';
 
 /** No test connects to these. */

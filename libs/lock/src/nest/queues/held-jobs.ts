@@ -8,10 +8,10 @@
  * `queue-finder.ts` finds the queues, this file decides which jobs are held and until when, and `job-starter.ts` starts them.
  */
 import type { ModulesContainer } from '@nestjs/core';
-import { atMost } from '../../contracts/at-most.js';
-import { attempt } from '../../contracts/proxied-providers.js';
-import { isFirstPatch } from '../../contracts/wrap-method.js';
-import { levelsAround, type Transaction } from '../../transactions/transaction.js';
+import { withTimeout } from '../../utils/with-timeout.js';
+import { attempt } from '../../utils/provider-proxies.js';
+import { isFirstPatch } from '../../utils/wrap-method.js';
+import { levelsAround, type Transaction } from '../../transactions/state/transaction.js';
 import { HOLD_MS, JobStarter } from './job-starter.js';
 import { findQueues } from './queue-finder.js';
 import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
@@ -86,7 +86,7 @@ class JobHolder {
     // A script that has added thousands of jobs closes its application before they are all started.
     waitBefore(queue, ['close'], () => {
       const finishing = this.starter.finishing();
-      return finishing && atMost(MAX_CLOSE_WAIT_MS, finishing);
+      return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
     });
   }
 
@@ -173,5 +173,5 @@ function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
   if (jobs.length === 0) return undefined;
   const byQueue = [...Map.groupBy(jobs, ([, starter]) => starter)];
   const starts = byQueue.map(([starter, held]) => starter.start(held.map(([job]) => job)));
-  return atMost(MAX_START_WAIT_MS, Promise.all(starts));
+  return withTimeout(MAX_START_WAIT_MS, Promise.all(starts));
 }

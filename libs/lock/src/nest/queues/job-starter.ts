@@ -1,5 +1,5 @@
 /** Ends the delay of held jobs, so that they enter their queue in the order in which they were added. */
-import { atMost } from '../../contracts/at-most.js';
+import { withTimeout } from '../../utils/with-timeout.js';
 import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue } from './queue-packages.js';
 
 /** A held job starts after this time if the process dies first, or the transaction lasts longer. Odd, so that no other delay equals it. */
@@ -43,7 +43,7 @@ export class JobStarter {
       if (await this.isStored(job)) await promote(job);
     };
     return (this.lastTurn = this.lastTurn.then(async () => {
-      for (const job of jobs) await atMost(MAX_PROMOTION_MS, startOne(job));
+      for (const job of jobs) await withTimeout(MAX_PROMOTION_MS, startOne(job));
     }));
   }
 

@@ -1,5 +1,5 @@
 /** Wraps the methods of one queue or job, without disturbing a test's spies or an application's subclass. */
-import { isFirstPatch, wrapMethod, type Method } from '../../contracts/wrap-method.js';
+import { isFirstPatch, wrapMethod, type Method } from '../../utils/wrap-method.js';
 
 type Wrapper = (method: Method, args: unknown[]) => unknown;
 

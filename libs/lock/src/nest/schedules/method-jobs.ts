@@ -2,10 +2,10 @@
  * What the decorators of one method make of it, together with those that it inherits. That is known only once its class is
  * complete, because `@Cron` may stand above the lock, or on an override.
  */
-import { declaredJobOf, type DeclaredJob } from '../../core/method/exclusive-job.decorator.js';
-import type { LockedMethod } from '../../core/method/lock-host.js';
-import { classOf, methodsOf } from '../module/locked-methods.js';
-import { isScheduled } from './nest-schedule.js';
+import { declaredJobOf, type DeclaredJob } from '../../core/decorators/exclusive-job.decorator.js';
+import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import { classOf, methodsOf } from '../setup/locked-methods.js';
+import { isScheduled } from './cron/nest-schedule.js';
 
 /** The locks of a method. Those of its own class come first, from the lowest decorator up. */
 export function locksOf(instance: object, propertyKey: string | symbol): readonly LockedMethod[] {

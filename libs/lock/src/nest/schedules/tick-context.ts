@@ -2,9 +2,9 @@
  * The async context of a tick. A cron sets each timer in the callback of the last one. So after `start()` or `setTime()` in a locked
  * call, all later ticks run inside that call, and its failure would make the library refuse their writes for good.
  */
-import { isHoldingCall } from '../../core/calls/calls-around.js';
-import { currentFrame, isCall, runAt, type TreeNode } from '../../core/tree/frames.js';
-import { outsideLocks } from '../../core/tree/ways-out.js';
+import { isHoldingCall } from '../../core/call/holding-call.js';
+import { currentFrame, isCall, runAt, type TreeNode } from '../../core/call-tree/frames.js';
+import { outsideLocks } from '../../core/context/outside-locks.js';
 
 /** Runs a tick outside the failed calls and transactions around it. It stays inside those that go on, such as a leader's or a test's. */
 export function outsideFailed<T>(tick: () => T): T {

@@ -2,9 +2,9 @@
  * The jobs of the live page. After a failure, a job stays in trouble until a run succeeds. A job without a record, such as one without
  * `oncePerTick`, shows only the runs that the servers remember.
  */
-import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
-import { activityOf, MAX_HOLDS, sum, type Lane, type Template } from './lane.js';
-import type { Hold, JobRow } from './picture.types.js';
+import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
+import { activityOf, MAX_HOLDS, sum, type LockView, type Template } from './model/lock-view.js';
+import type { Hold, JobRow } from './model/dashboard.types.js';
 
 /** A job as its processes remember it. */
 export function jobOf({
@@ -32,7 +32,7 @@ export function jobOf({
 
 /** The job that has this lock, if any. Of a template with parameters, only the runs of this key count. */
 export function jobOfLane(
-  { key, strategy, past, holds, activity }: Lane,
+  { key, strategy, past, holds, activity }: LockView,
   template?: Template,
 ): JobRow | undefined {
   if (template?.isJob !== true) return undefined;

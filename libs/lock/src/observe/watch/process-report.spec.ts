@@ -1,9 +1,9 @@
-import type { LockOptions } from '../../contracts/lock-call-options.js';
+import type { LockOptions } from '../../contracts/options/lock-options.js';
 import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
-import { RunningCalls } from '../../core/calls/running-calls.js';
+import { LockTracker } from '../../core/diagnostics/lock-tracker.js';
 import { answerTo } from './process-report.js';
 
-function use(calls: RunningCalls, key: string, options: LockOptions = {}): void {
+function use(calls: LockTracker, key: string, options: LockOptions = {}): void {
   const call = calls.began({
     call: { keys: [key], label: 'Shop.sell', options },
     event: { key, strategy: 'default', label: 'Shop.sell' },
@@ -16,7 +16,7 @@ function use(calls: RunningCalls, key: string, options: LockOptions = {}): void 
 }
 
 it('answers about a thousand keys at once, though it remembers fifty thousand others', () => {
-  const calls = new RunningCalls();
+  const calls = new LockTracker();
   for (let number = 0; number < 200 * 256; number += 1) use(calls, `template-${number % 200}:${number}`);
   const keys = ['template-7:7', ...Array.from({ length: 999 }, (_, number) => `elsewhere:${number}`)];
   const before = process.cpuUsage();
@@ -28,7 +28,7 @@ it('answers about a thousand keys at once, though it remembers fifty thousand ot
 
 // Redis ends a connection with 32 MB of unread messages, and every process sends one.
 it.each(['troubled', 'in use', 'used'] as const)('has a short answer to which keys are %s', (which) => {
-  const calls = new RunningCalls();
+  const calls = new LockTracker();
   for (let number = 0; number < 40 * 60; number += 1) use(calls, `service${number % 40}:${number}`);
   for (let number = 0; number < 20 * 260; number += 1) {
     use(calls, `job${number % 20}:${number}`, { whenBusy: 'skip' });

@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { JobRecord } from '../../contracts/job-record.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { ago } from './words.js';
+import { ago } from './model/formatting.js';
 
 /** For how long all viewers share one read. */
 const MIN_PAUSE_MS = 3_000;

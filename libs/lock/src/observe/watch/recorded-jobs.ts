@@ -3,14 +3,14 @@
  * The processes have the other runs of the last 15 minutes.
  */
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
-import { storedForms } from '../../contracts/stored-key.js';
-import { FIFTEEN_MINUTES } from '../../core/calls/call-history.js';
-import { errorText } from '../../core/jobs/error-facts.js';
+import { storedForms } from '../../contracts/keys/stored-key.js';
+import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
+import { errorText } from '../../core/diagnostics/error-summary.js';
 import { jobOf, jobOfLane, latest } from './job-rows.js';
-import type { Lane, Template } from './lane.js';
-import type { Hold, JobRow } from './picture.types.js';
-import type { Survey } from './survey.js';
-import { withPid } from './words.js';
+import type { LockView, Template } from './model/lock-view.js';
+import type { Hold, JobRow } from './model/dashboard.types.js';
+import type { ClusterSnapshot } from './cluster-snapshot.js';
+import { withPid } from './model/formatting.js';
 
 /** A job with ticks that the store knows, or else this application. */
 export type ListedJob = JobRecord | OwnJob;
@@ -30,7 +30,7 @@ export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[
 }
 
 /** The jobs of all strategies. */
-export function allJobs(surveys: readonly Survey[], jobs: readonly ListedJob[]): readonly JobRow[] {
+export function allJobs(surveys: readonly ClusterSnapshot[], jobs: readonly ListedJob[]): readonly JobRow[] {
   const rows = surveys.flatMap((survey) => rowsOf(survey, jobs));
   // Strategies with the same store have the same records. The one that has the job's history is the job's own.
   const byRecord = new Map<unknown, JobRow>();
@@ -41,7 +41,11 @@ export function allJobs(surveys: readonly Survey[], jobs: readonly ListedJob[]):
 }
 
 /** The jobs that take one lock. */
-export function jobsOfLock(survey: Survey, lane: Lane, jobs: readonly ListedJob[]): readonly JobRow[] {
+export function jobsOfLock(
+  survey: ClusterSnapshot,
+  lane: LockView,
+  jobs: readonly ListedJob[],
+): readonly JobRow[] {
   const remembered = jobOfLane(lane, survey.templates.get(lane.template ?? lane.key));
   // Spaces stand between the keys of a job, but one key may have spaces too. A record has them as they were typed.
   const takesLock = (key: string): boolean =>
@@ -51,7 +55,10 @@ export function jobsOfLock(survey: Survey, lane: Lane, jobs: readonly ListedJob[
   return own.map((job) => joined(job, remembered, survey, jobs));
 }
 
-function rowsOf(survey: Survey, jobs: readonly ListedJob[]): readonly { row: JobRow; id: unknown }[] {
+function rowsOf(
+  survey: ClusterSnapshot,
+  jobs: readonly ListedJob[],
+): readonly { row: JobRow; id: unknown }[] {
   const templates = [...survey.templates.values()].filter(({ isJob }) => isJob);
   const others = new Set(templates);
   const rows = jobs
@@ -79,7 +86,7 @@ function templateOf({ key, label }: ListedJob, templates: readonly Template[]): 
 function joined(
   job: ListedJob,
   remembered: JobRow | undefined,
-  survey: Survey,
+  survey: ClusterSnapshot,
   all: readonly ListedJob[],
 ): JobRow {
   const { key, label, strategy, schedule } = job;
@@ -148,7 +155,7 @@ function holdOf(
 /** The host, and the process id too where the host may have had several processes. */
 function serverOf(
   server: JobRun['server'],
-  { answered, isAlone }: Survey,
+  { answered, isAlone }: ClusterSnapshot,
   jobs: readonly ListedJob[],
 ): string {
   const isNeighbour = (other?: JobRun['server']): boolean =>

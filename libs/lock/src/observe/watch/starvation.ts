@@ -1,9 +1,9 @@
-import { RECENT, type CallHistory } from '../../core/calls/call-history.js';
-import type { LockCall } from '../../core/calls/lock-call.js';
-import type { RunningCalls } from '../../core/calls/running-calls.js';
-import type { PooledStrategy } from '../../core/calls/wait-advice.js';
-import type { StarvationCounts } from './question.js';
-import { MIN_CROWDED } from './trouble.js';
+import { RECENT, type CallHistory } from '../../core/diagnostics/call-history.js';
+import type { CallSpec } from '../../core/call/call-spec.js';
+import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
+import type { PooledStrategy } from '../../core/diagnostics/wait-advice.js';
+import type { StarvationCounts } from './model/peer-protocol.js';
+import { MIN_CROWDED } from './model/trouble-ranking.js';
 
 /** Slow calls keep most connections of a process, so that calls of other keys wait or fail, or soon will. No queue of a key shows that. */
 export interface Starvation {
@@ -14,7 +14,7 @@ export interface Starvation {
   readonly victims: ReadonlySet<string>;
 }
 
-export function starvationOf(calls: RunningCalls, history: CallHistory, now: number): Starvation | undefined {
+export function starvationOf(calls: LockTracker, history: CallHistory, now: number): Starvation | undefined {
   const { causes, strategy } = slowCallsOf(calls, history, now);
   const connections = strategy?.connections ?? Infinity;
   if (causes.size <= connections / 2) return undefined;
@@ -34,13 +34,13 @@ export function starvationOf(calls: RunningCalls, history: CallHistory, now: num
 
 /** The calls that keep a connection for long: holders, and calls that wait in the database for the holder of another process. */
 function slowCallsOf(
-  calls: RunningCalls,
+  calls: LockTracker,
   history: CallHistory,
   now: number,
 ): Pick<Starvation, 'causes'> & { readonly strategy: PooledStrategy | undefined } {
   const causes = new Map<string, 'held' | 'awaited'>();
   /** A call with several keys has one connection for all of them. */
-  const counted = new Set<LockCall>();
+  const counted = new Set<CallSpec>();
   let strategy: PooledStrategy | undefined;
   for (const call of calls.holding.before(now - MIN_CROWDED)) {
     const transaction = call.lease?.transaction;

@@ -1,10 +1,10 @@
-import { named, withFacts } from '../../contracts/factory-facts.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
-import { checkDuration } from '../../contracts/lock-call-options.js';
+import { named, withMetadata } from '../../contracts/internal/factory-metadata.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
+import { checkDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
-import { fromText, type Settings } from '../../contracts/settings.js';
-import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
+import { fromText, type Settings } from '../../contracts/options/settings.js';
+import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import type { LeaseStore } from './lease-store.js';
 import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
 
@@ -57,8 +57,8 @@ export function leaseLock(
   checkKnownOptions('leaseLock', options, LEASE_OPTIONS);
   const settings = leaseSettingsOf('leaseLock', options);
   if (typeof createStore !== 'function') throw noStore();
-  return withFacts({ resources: settings.resources }, (nest) => {
-    warnOfSlips(missingUnits('leaseLock', options));
+  return withMetadata({ resources: settings.resources }, (nest) => {
+    logOptionWarnings(missingUnits('leaseLock', options));
     const store: Partial<LeaseStore> | undefined = createStore(nest);
     const missing = (['take', 'renew', 'release'] as const).find(
       (name) => typeof store?.[name] !== 'function',

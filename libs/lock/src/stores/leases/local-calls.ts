@@ -1,4 +1,4 @@
-import { FifoMutex } from '../../contracts/fifo-mutex.js';
+import { FifoMutex } from '../../utils/fifo-mutex.js';
 import type { StoreLease } from './store-lease.js';
 
 /** What the call with the turn has learned. Without any member, it has left. */

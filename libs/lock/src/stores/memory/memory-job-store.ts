@@ -1,4 +1,4 @@
-import type { JobStore, StoredText } from '../../contracts/job-store.js';
+import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 
 /** The records of jobs in this process. They end with it. */
 export class MemoryJobStore implements JobStore {

@@ -8,7 +8,7 @@
  *     a later call has raised the counter    the lock was deleted, unless that message comes
  */
 import type { Logger } from '@nestjs/common';
-import { printable } from '../../contracts/lock-key.js';
+import { printable } from '../../contracts/keys/lock-key.js';
 import type { Connection } from './connection/connection.js';
 import { Code } from './core/wire.js';
 

@@ -10,7 +10,7 @@
  * - Each expires, the index with its last record. If Redis evicts one of the two, the next write restores both.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { JobStore, StoredText } from '../../contracts/job-store.js';
+import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { refusedBy } from '../redis-server/refusals.js';
 import type { Router } from './connection/router.js';

@@ -1,6 +1,6 @@
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockPeers } from '../../contracts/lock-strategy.js';
-import { Logger } from '../../contracts/logger.js';
+import { Logger } from '../../utils/logger.js';
 import type { Connection } from './connection/connection.js';
 import type { Router } from './connection/router.js';
 import { describeInstance } from './instance-id.js';

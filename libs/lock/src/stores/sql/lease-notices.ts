@@ -1,4 +1,4 @@
-import type { LockNotices, Notice } from '../../contracts/lock-notices.js';
+import type { LockNotices, Notice } from '../../contracts/trouble-notices.js';
 import type { LeaseTable } from '../../sql/lease-table.js';
 import { NoticeRows, type NoticeRow } from '../../sql/notice-rows.js';
 import { NoticeTimer } from '../../sql/notice-timer.js';

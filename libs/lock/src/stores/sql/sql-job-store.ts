@@ -6,7 +6,7 @@
  * - **A job creates the table**, when its statement misses it. Listing never does. No failure is final, so a table or a right
  *   that comes later works at once.
  */
-import type { JobStore, StoredText } from '../../contracts/job-store.js';
+import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
 import { errorText } from '../../sql/failures.js';
 import { JOB_TABLE, recordOf, type JobTable } from '../../sql/job-table.js';

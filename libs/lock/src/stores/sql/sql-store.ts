@@ -22,12 +22,12 @@ import {
   RELEASED_BY_FORCE,
 } from '../../contracts/lock-error.js';
 import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/lock-strategy.js';
-import { Logger } from '../../contracts/logger.js';
-import { maskSecrets } from '../../contracts/secrets.js';
+import { Logger } from '../../utils/logger.js';
+import { maskSecrets } from '../../utils/secrets.js';
 import type { LeaseAnswer, LeaseClaim, StoredLease } from '../leases/lease-store.js';
 import { processOf } from '../leases/owners.js';
 import type { AdvisingStore } from '../leases/store-access.js';
-import { isTableError } from '../../contracts/table-errors.js';
+import { isTableError } from '../../contracts/internal/table-errors.js';
 import {
   ACCESS_DENIED,
   adviceOnRowSecurity,

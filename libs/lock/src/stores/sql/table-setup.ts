@@ -1,5 +1,5 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { asTableError } from '../../contracts/table-errors.js';
+import { asTableError } from '../../contracts/internal/table-errors.js';
 import { errorText } from '../../sql/failures.js';
 import { LEASE_TABLE, type LeaseTable } from '../../sql/lease-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';

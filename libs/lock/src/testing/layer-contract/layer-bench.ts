@@ -7,7 +7,7 @@ import {
   type StrategyContext,
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
-import { LockService } from '../../core/calls/lock.service.js';
+import { LockService } from '../../core/service/lock.service.js';
 import { LockModule } from '../../nest/module/lock.module.js';
 import { LOCK_COLUMNS } from '../../sql/lock-table.js';
 import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js';

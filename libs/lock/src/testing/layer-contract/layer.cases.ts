@@ -1,4 +1,4 @@
-import { afterCommit, outsideLocks } from '../../core/tree/ways-out.js';
+import { afterCommit, outsideLocks } from '../../core/context/outside-locks.js';
 import { answerOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
 import { PATIENCE, type TransactionBench } from './transaction-bench.js';
 

@@ -1,7 +1,7 @@
 import { randomUUID } from 'node:crypto';
-import { currentLease } from '../../core/calls/lease.js';
-import type { LockRunOptions, LockService } from '../../core/calls/lock.service.js';
-import { outsideLocks } from '../../core/tree/ways-out.js';
+import { currentLease } from '../../core/call/lease.js';
+import type { LockRunOptions, LockService } from '../../core/service/lock.service.js';
+import { outsideLocks } from '../../core/context/outside-locks.js';
 import { rowsOf } from '../../sql/rows.js';
 import { answerOf, eventually } from '../strategy-contract/checks.js';
 

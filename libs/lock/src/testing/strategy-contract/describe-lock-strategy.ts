@@ -9,7 +9,7 @@
  *                      ├─ in this process, if the strategy's scope is one process
  *                      └─ in the author's worker file, if processes share the lock: cases kill and pause it
  */
-import { checkKnownOptions, type OptionNames } from '../../contracts/known-options.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import { applicationCases } from './application.cases.js';
 import { Arena } from './arena.js';
 import { SCALE } from './checks.js';

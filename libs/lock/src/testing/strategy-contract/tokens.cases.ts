@@ -1,5 +1,5 @@
-import type { Lease } from '../../core/calls/lease.js';
-import type { LockAcquireOptions, LockService } from '../../core/calls/lock.service.js';
+import type { Lease } from '../../core/call/lease.js';
+import type { LockAcquireOptions, LockService } from '../../core/service/lock.service.js';
 import type { Arena } from './arena.js';
 import { answerOf, eventually, promise, promiseEqual } from './checks.js';
 import { type ContractCase, everyStrategy } from './contract-case.js';

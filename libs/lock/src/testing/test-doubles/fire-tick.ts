@@ -1,11 +1,11 @@
 import { randomInt } from 'node:crypto';
 import type { INestApplicationContext } from '@nestjs/common';
-import { checkKnownOptions } from '../../contracts/known-options.js';
-import { readOptionalDuration } from '../../contracts/lock-call-options.js';
+import { checkKnownOptions } from '../../contracts/options/known-options.js';
+import { readOptionalDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { hasTimeout, isScheduled } from '../../nest/schedules/nest-schedule.js';
+import { hasTimeout, isScheduled } from '../../nest/schedules/cron/nest-schedule.js';
 import { filterOf } from '../../nest/schedules/scheduled-jobs.js';
-import type { TestTick } from '../../nest/schedules/tick-job.js';
+import type { TestTick } from '../../nest/schedules/ticks/tick-job.js';
 
 /**
  * The options of {@link fireTick}.

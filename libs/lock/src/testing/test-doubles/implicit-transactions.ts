@@ -3,10 +3,10 @@
  * in production runs as if it had the option `transaction`. The option's value names a **route**: the transactions that the call
  * runs in, the outermost first.
  */
-import { factsOf } from '../../contracts/factory-facts.js';
-import type { ResolvedLockOptions } from '../../contracts/lock-call-options.js';
+import { metadataOf } from '../../contracts/internal/factory-metadata.js';
+import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { resourceOf } from '../../contracts/lock-key.js';
+import { resourceOf } from '../../contracts/keys/lock-key.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
 import {
   ADD_TRANSACTIONS,
@@ -14,9 +14,9 @@ import {
   LockTransactions,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { dataSourceOf } from '../../core/calls/coordinator.js';
-import type { LockCall } from '../../core/calls/lock-call.js';
-import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/lock-strategy.provider.js';
+import { dataSourceOf } from '../../core/call/transaction-port.js';
+import type { CallSpec } from '../../core/call/call-spec.js';
+import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
 import { lenientOnSqlite, SQLITE_TYPES } from './sqlite-transactions.js';
 
 /** One transaction of a route. */
@@ -51,7 +51,7 @@ export class ImplicitTransactions extends LockTransactions {
     for (const [strategy, factory] of Object.entries(app.factories)) {
       // A function of the application around a strategy hides these facts. The keys of that strategy's `resources` then get the default
       // strategy's settings, and may lose their transaction.
-      const { resources = [], transactions } = factsOf(factory);
+      const { resources = [], transactions } = metadataOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);
       if (transactions !== undefined) this.byStrategy.set(strategy, transactions({ strategy, get: app.get }));
     }
@@ -63,7 +63,7 @@ export class ImplicitTransactions extends LockTransactions {
   }
 
   /** The name of the call's route. Undefined if it has no implicit transaction. */
-  routeOf({ keys }: LockCall, options: ResolvedLockOptions): string | undefined {
+  routeOf({ keys }: CallSpec, options: ResolvedLockOptions): string | undefined {
     // `typeormLock()` has no shared locks.
     if (options.limit !== undefined) return undefined;
     const names = [...new Set(keys.map((key) => this.strategyOf(key, options)))].sort();

@@ -7,11 +7,11 @@
  * `typeormLock()`, must empty their tables instead.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { FifoMutex } from '../../contracts/fifo-mutex.js';
+import { FifoMutex } from '../../utils/fifo-mutex.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
-import { Logger } from '../../contracts/logger.js';
-import { addContext } from '../../core/tree/ways-out.js';
+import { Logger } from '../../utils/logger.js';
+import { addContext } from '../../core/context/outside-locks.js';
 
 /** A transaction or savepoint. */
 export interface Begun {

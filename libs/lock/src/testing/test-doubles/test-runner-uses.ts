@@ -1,8 +1,8 @@
 /** Lets a call act before its code uses the test's query runner. TypeORM's `beforeQuery` comes too late, and misses streams. */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { wrapMethod } from '../../contracts/wrap-method.js';
+import { wrapMethod } from '../../utils/wrap-method.js';
 import type { CallInTest, TestRunner } from '../../contracts/lock-transactions.js';
-import { addContext } from '../../core/tree/ways-out.js';
+import { addContext } from '../../core/context/outside-locks.js';
 
 type Send = () => Promise<unknown>;
 type User = Pick<CallInTest, 'use'>;

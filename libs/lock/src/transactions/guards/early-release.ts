@@ -1,13 +1,13 @@
 /** Refuses a write into a transaction that outlasts the writer's lock. The next holder would read before that commit. */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
-import type { Hold } from '../../core/tree/hold.js';
-import { isKeptBy } from '../../core/tree/lending.js';
-import { levelsAround, type Transaction } from '../transaction.js';
-import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type Sent } from './sent.js';
+import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
+import type { Hold } from '../../core/call-tree/hold.js';
+import { isKeptBy } from '../../core/call-tree/reentrancy.js';
+import { levelsAround, type Transaction } from '../state/transaction.js';
+import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
 
 /** Fails the call and the transaction too, because a method that catches the error would go on without that write. */
-export function refusalOfEarlyRelease(sent: Sent): Refusal {
+export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const { own } = sent;
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
   // The async context can't tell what came first, because a locked method may begin it in `outsideLocks()`.
@@ -33,8 +33,8 @@ export function refusalOfEarlyRelease(sent: Sent): Refusal {
         `The write was refused. ${own.cure}`,
       { key: call.keys[0] },
     );
-    call.flaw ??= refusal;
-    own.flaw ??= refusal;
+    call.deferredError ??= refusal;
+    own.deferredError ??= refusal;
     own.transaction?.level.refuse(refusal);
     for (const { node } of levelsAround()) if (node.call === call) node.refuse(refusal);
     return refusal;

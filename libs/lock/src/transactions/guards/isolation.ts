@@ -5,10 +5,10 @@
  * serialization errors.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { callsAround } from '../../core/calls/calls-around.js';
+import { callsAround } from '../../core/call/holding-call.js';
 import { withCurrentRows } from '../../sql/mysql-family/locking-reads.js';
 import { locksRows, MAY_SELECT, type SqlFamily } from '../../sql/statements.js';
-import type { TransactionSource } from '../transaction-source.js';
+import type { TransactionSource } from '../state/transaction-source.js';
 
 /** Asks for the isolation level of transactions that name none. */
 export const ASK_ISOLATION: Readonly<Record<SqlFamily, string>> = {
@@ -41,7 +41,7 @@ export function refusalOfOldRead(
     return undefined;
   for (const call of callsAround().filter(({ isHolding }) => isHolding)) {
     const key = call.holds.find(({ granted }) => lateKeys.has(granted.key))?.granted.key;
-    if (key !== undefined) return (call.flaw ??= oldSnapshot(call.label, key));
+    if (key !== undefined) return (call.deferredError ??= oldSnapshot(call.label, key));
   }
   return undefined;
 }

@@ -7,14 +7,14 @@
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { currentFrame, holderAround } from '../../core/tree/frames.js';
+import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
 import { errorText, hasCode } from '../../sql/failures.js';
 import { askFunctionsIfAllowed, mayCall, mayCallAny } from '../../sql/functions.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { namesIn } from '../../sql/statements.js';
-import { effectOf } from './effects.js';
-import { damageOf, databaseTextOf } from '../failures.js';
-import type { Transaction } from '../transaction.js';
+import { effectOf } from '../../sql/statement-effects.js';
+import { damageOf, databaseTextOf } from '../state/failures.js';
+import type { Transaction } from '../state/transaction.js';
 
 /** Limits the memory of a transaction that only reads. */
 const MAX_READS = 1_000;

@@ -6,12 +6,19 @@
  * server has refused doesn't count as the first, nor does a transactional call that was rolled back.
  */
 import { FIRST_WRITE_REFUSED, LockLostError } from '../../contracts/lock-error.js';
-import { callsAround, type HoldingCall } from '../../core/calls/calls-around.js';
-import { currentFrame } from '../../core/tree/frames.js';
-import { askWhichWrite, SURE_WRITE, unlessRefused, writeOf, type Refusal, type Sent } from './sent.js';
-import { Writes, writesOf } from './writes.js';
+import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
+import { currentFrame } from '../../core/call-tree/frames.js';
+import {
+  askWhichWrite,
+  SURE_WRITE,
+  unlessRefused,
+  writeOf,
+  type Refusal,
+  type SentStatement,
+} from './sent-statement.js';
+import { Writes, writesOf } from './write-tracker.js';
 
-export function sendUnlessFirstWrite<T>(sent: Sent, send: () => Promise<T>): Promise<T> {
+export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
   // A transactional call may have joined a transaction that the application has begun. Its writes then count at that COMMIT.
   const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
@@ -27,7 +34,7 @@ export function sendUnlessFirstWrite<T>(sent: Sent, send: () => Promise<T>): Pro
 
 /** The writes of an own transaction are stored only now. They count even if the COMMIT fails, because its answer may be lost. */
 export function commitUnlessFirstWrite<T>(
-  sent: Omit<Sent, 'statement'>,
+  sent: Omit<SentStatement, 'statement'>,
   commit: () => Promise<T>,
 ): Promise<T> {
   const calls = callsWithoutWrite();
@@ -39,7 +46,7 @@ export function commitUnlessFirstWrite<T>(
   });
 }
 
-function callsWithoutWrite(joined?: Sent['joined']): readonly HoldingCall[] {
+function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
   // A strategy may keep its locks in the application's database.
   if (currentFrame()?.isAskingStore === true) return [];
   return callsAround().filter((call) => !call.isDone && !writesOf(call).isSure(joined));
@@ -48,7 +55,7 @@ function callsWithoutWrite(joined?: Sent['joined']): readonly HoldingCall[] {
 function refusalOf(
   writes: readonly string[],
   calls: readonly HoldingCall[],
-  sent: Omit<Sent, 'statement'>,
+  sent: Omit<SentStatement, 'statement'>,
 ): Refusal {
   const lost = calls.find(
     (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(SURE_WRITE),

@@ -4,13 +4,13 @@
  * that of a log. So it is left alone.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { currentFrame } from '../../core/tree/frames.js';
-import { levelAround, levelsAround, type LevelFrame } from '../transaction.js';
-import { effectOf } from './effects.js';
-import type { Sent } from './sent.js';
+import { currentFrame } from '../../core/call-tree/frames.js';
+import { levelAround, levelsAround, type LevelFrame } from '../state/transaction.js';
+import { effectOf } from '../../sql/statement-effects.js';
+import type { SentStatement } from './sent-statement.js';
 
 /** Fails the call too, because a listener or logger may swallow the error. The call would then succeed without that row. */
-export function refusalOfStrayWrite(sent: Sent): Error | undefined {
+export function refusalOfStrayWrite(sent: SentStatement): Error | undefined {
   if (sent.isOf === undefined || currentFrame()?.isAskingStore === true) return undefined;
   const mustJoin = (level: LevelFrame): boolean => {
     const { source, family } = level.transaction.link;

@@ -1,6 +1,6 @@
 import type { DataLayer } from '../../contracts/data-layer.js';
-import { checkKnownOptions } from '../../contracts/known-options.js';
-import { checkDuration } from '../../contracts/lock-call-options.js';
+import { checkKnownOptions } from '../../contracts/options/known-options.js';
+import { checkDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
 import {
@@ -8,8 +8,8 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { fromText, type Settings } from '../../contracts/settings.js';
-import { missingUnits, warnOfSlips } from '../../contracts/setting-slips.js';
+import { fromText, type Settings } from '../../contracts/options/settings.js';
+import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import type { DatabaseUser } from '../../sql/databases.js';
 import { FencedLayer } from './fenced-layer.js';
 import { DEFAULT_WAIT_TIME_MS } from './layer-link.js';
@@ -65,7 +65,7 @@ export function waitTimeOf(
   checkKnownOptions(where, options, { waitTime: true, ...others }, '');
   const { waitTime = DEFAULT_WAIT_TIME_MS } = options;
   checkDuration(where, 'waitTime', waitTime, { least: 1 });
-  warnOfSlips(missingUnits(where, settings));
+  logOptionWarnings(missingUnits(where, settings));
   return Math.ceil(waitTime);
 }
 

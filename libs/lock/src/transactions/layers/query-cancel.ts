@@ -8,11 +8,11 @@
  * 2. The statement is sent with a deadline by that clock. The transaction keeps its connection until the answer or that deadline.
  */
 import { setTimeout as pause } from 'node:timers/promises';
-import { atMost } from '../../contracts/at-most.js';
+import { withTimeout } from '../../utils/with-timeout.js';
 import type { DataLayer } from '../../contracts/data-layer.js';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
-import { LAST_QUERY_LIMIT_MS, type Transaction } from '../transaction.js';
+import { LAST_QUERY_LIMIT_MS, type Transaction } from '../state/transaction.js';
 
 /** The time that the statement gets to reach the server. If a busy pool makes it miss one, it is sent again with the next. */
 const DEADLINES_MS = [1_000, 4_000, 16_000];
@@ -37,7 +37,7 @@ export async function cancelRunningQuery(
       if (!transaction.isBusy) return;
       const statement = database.cancelQuery(fenceRow, Number(row['clock']) + limit);
       const answer = layer.query(statement).catch(() => undefined);
-      underWay = atMost(limit + LAST_QUERY_LIMIT_MS, answer);
+      underWay = withTimeout(limit + LAST_QUERY_LIMIT_MS, answer);
       await answer;
     }
   };

@@ -11,7 +11,7 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { SETTINGS } from '../../sql/connection-settings.js';
 import type { TenantCatalog } from '../../sql/tenant-catalog.js';
-import type { Level } from '../level.js';
+import type { Level } from '../state/level.js';
 import { chainOf, hookBehind, isSame, type Entry, type SettingValues } from './setting-values.js';
 
 const OFF = /^(?:|off|false|no|[fn0])$/i;
@@ -35,7 +35,7 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
   if (custom.length === 0 || shown.length < 2) return undefined;
   for (const [position, each] of chain.entries()) {
     const isDoubtful = context.isDoubtful(each);
-    if (!each.isScope && !isDoubtful) continue;
+    if (!each.ownsSettings && !isDoubtful) continue;
     const around = values.viewOf(chain[position + 1]);
     const isOwn = (name: string): boolean =>
       chain.slice(0, position + 1).some((one) => values.ownOf(one).has(name));
@@ -55,10 +55,12 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
       ([name, entry]) => !around.get(name)?.order || !isSame(entry, around.get(name)),
     );
     const isOtherBranch = changed.some(([name, { isOfHook }]) => isOfHook && !hookBehind(around.get(name)));
-    const isByHand = each.isScope && own.some(([, { isOfHook }]) => !isOfHook);
+    const isByHand = each.ownsSettings && own.some(([, { isOfHook }]) => !isOfHook);
     for (const [name, entry] of others) {
       if (OFF.test(entry.value ?? '')) continue;
-      const isOfScope = chain.slice(position + 1).some((one) => one.isScope && values.ownOf(one).has(name));
+      const isOfScope = chain
+        .slice(position + 1)
+        .some((one) => one.ownsSettings && values.ownOf(one).has(name));
       if (
         isOn(entry.value) &&
         (entry.isOfHook ? isOtherBranch && isLocal(name, entry) : isByHand && isOfScope)

@@ -5,8 +5,8 @@
  *
  * Without the lock these are two connections, so that query has the tenant of `outer`.
  */
-import { currentFrame, runInside, type TreeNode } from '../../core/tree/frames.js';
-import type { Level } from '../level.js';
+import { currentFrame, runInside, type TreeNode } from '../../core/call-tree/frames.js';
+import type { Level } from '../state/level.js';
 import { chainOf } from './setting-values.js';
 
 interface Owner extends TreeNode {
@@ -18,9 +18,9 @@ interface Owner extends TreeNode {
 /** The level of the running code, without the scopes that it has entered since it got this handle. */
 function ownerThrough(handle: Level, running: Level): Level {
   const chain = chainOf(running);
-  const position = chain.indexOf(handle.living);
-  if (position < 0) return handle.living;
-  return chain[chain.slice(0, position).findLastIndex(({ isScope }) => isScope) + 1];
+  const position = chain.indexOf(handle.effective);
+  if (position < 0) return handle.effective;
+  return chain[chain.slice(0, position).findLastIndex(({ ownsSettings }) => ownsSettings) + 1];
 }
 
 /** Runs an operation of a handle. */

@@ -6,7 +6,7 @@
  */
 import { types } from 'node:util';
 import { ScalarReference, type Collection, type EntityProperty } from '@mikro-orm/core';
-import { wrapMethod } from '../../../contracts/wrap-method.js';
+import { wrapMethod } from '../../../utils/wrap-method.js';
 import { slotOf } from '../private-members.js';
 import { isCollection, isNew, propertiesOf } from './entity-state.js';
 

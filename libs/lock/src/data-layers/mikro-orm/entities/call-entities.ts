@@ -1,8 +1,8 @@
 import { TransactionContext, type EntityManager, type EventArgs, type FlushEventArgs } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { holderAround, currentFrame, type CallNode } from '../../../core/tree/frames.js';
-import { Latch } from '../../../core/tree/waits.js';
-import type { Transaction } from '../../../transactions/transaction.js';
+import { holderAround, currentFrame, type CallNode } from '../../../core/call-tree/frames.js';
+import { Latch } from '../../../core/call-tree/wait-graph.js';
+import type { Transaction } from '../../../transactions/state/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
 import { CheckedRows } from './checked-versions.js';
 import { dataOf, differences, isNew, keysOf, setStored, storedOf } from './entity-state.js';

@@ -11,7 +11,7 @@
  *   so the request's own flush fails, as it would without the lock.
  */
 import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
-import { isInsideLock } from '../../../transactions/transaction.js';
+import { isInsideLock } from '../../../transactions/state/transaction.js';
 import { metaOf } from '../private-members.js';
 import { isGlobal, rowOf } from './entity-state.js';
 import { hashOf } from './values.js';

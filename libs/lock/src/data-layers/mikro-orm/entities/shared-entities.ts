@@ -20,7 +20,7 @@ import {
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { JoinedFailures } from '../../../transactions/guards/joined-failures.js';
-import type { Transaction } from '../../../transactions/transaction.js';
+import type { Transaction } from '../../../transactions/state/transaction.js';
 import { metaOf, nameOf, slotOf } from '../private-members.js';
 import { reportUses } from './accessors.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';

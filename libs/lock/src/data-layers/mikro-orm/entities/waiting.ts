@@ -1,10 +1,10 @@
 /** How a call or a flush waits for entities that are in use. It waits as long as their user takes, unless that user waits for it. */
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import type { EntityManager } from '@mikro-orm/core';
-import { Logger } from '../../../contracts/logger.js';
-import { callsAround } from '../../../core/calls/calls-around.js';
-import { currentFrame, type Wait } from '../../../core/tree/frames.js';
-import { isInCycle, MAX_STANDSTILL_MS, noteWait, standstillOf } from '../../../core/tree/waits.js';
+import { Logger } from '../../../utils/logger.js';
+import { callsAround } from '../../../core/call/holding-call.js';
+import { currentFrame, type Wait } from '../../../core/call-tree/frames.js';
+import { isInCycle, MAX_STANDSTILL_MS, noteWait, standstillOf } from '../../../core/call-tree/wait-graph.js';
 import { TABLE_NAME } from '../lock-table.schema.js';
 import { isBeingFlushed, metaOf } from '../private-members.js';
 import type { CallEntities } from './call-entities.js';

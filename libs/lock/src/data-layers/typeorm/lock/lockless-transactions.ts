@@ -3,12 +3,12 @@ import { assertIntegration } from '../../../contracts/integrations.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../../contracts/lock-transactions.js';
 import { joinFenced } from '../../../transactions/fences.js';
-import { levelAround } from '../../../transactions/transaction.js';
-import { findDataSource } from '../connections/lock-database.js';
-import type { DataSourceRecord } from '../data-source-record.js';
-import { joinedRunnerFactory } from '../runners/joined-runner.js';
-import { passLateWrappers, patchForJoining } from '../patches.js';
-import { isDataSource, type Source } from '../private-members.js';
+import { levelAround } from '../../../transactions/state/transaction.js';
+import { findDataSource } from '../session/lock-database.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import { joinedRunnerFactory } from '../joining/joined-runner.js';
+import { passLateWrappers, patchForJoining } from '../patches/patches.js';
+import { isDataSource, type Source } from '../internals/private-members.js';
 
 /**
  * The transactions of `typeormLock()` without its lock, for `replaceLocks`. TypeORM begins and ends them, so they need no lock table

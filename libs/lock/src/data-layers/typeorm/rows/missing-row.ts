@@ -6,8 +6,8 @@ import {
   LockTargetNotFoundError,
   type LockKeyError,
 } from '../../../contracts/lock-error.js';
-import { printable, resourceOf, unescapeSegment } from '../../../contracts/lock-key.js';
-import { inPlaceOfLockError, withMissingRow } from '../../../core/calls/missing-rows.js';
+import { printable, resourceOf, unescapeSegment } from '../../../contracts/keys/lock-key.js';
+import { inPlaceOfLockError, withMissingRow } from '../../../core/call/missing-rows.js';
 import { isSameColumn } from './column-values.js';
 import { type KeyColumn, TRANSFORMED_VALUES, uniqueKeysOf } from './key-columns.js';
 

@@ -1,9 +1,9 @@
 import { AsyncResource } from 'node:async_hooks';
-import { currentFrame, runAt } from '../../../core/tree/frames.js';
-import { outsideLocks, type Placement } from '../../../core/tree/ways-out.js';
+import { currentFrame, runAt } from '../../../core/call-tree/frames.js';
+import { outsideLocks, type Placement } from '../../../core/context/outside-locks.js';
 import { keepingStarters } from '../../../transactions/outside-work.js';
-import type { DataSourceRecord } from '../data-source-record.js';
-import { managerContextsOf } from '../joining/manager-contexts.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import { managerContextsOf } from './manager-contexts.js';
 
 /**
  * Keeps the async context of a runner's commit for its delayed end event, because subscribers may collect events there. Only the

@@ -6,9 +6,9 @@
  *    So subscribers collect its events there, and publish them at the call's commit.
  * 3. Where an event could be lost all the same, the runner refuses. The texts below name those cases.
  */
-import { currentFrame, nodesOf, type TreeNode } from '../../../core/tree/frames.js';
-import type { DataSourceRecord } from '../data-source-record.js';
-import type { Runner } from '../private-members.js';
+import { currentFrame, nodesOf, type TreeNode } from '../../../core/call-tree/frames.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import type { Runner } from '../internals/private-members.js';
 
 export type Data = Record<PropertyKey, unknown>;
 

@@ -6,11 +6,11 @@
  * The stand-in begins nothing, and takes no connection. Its settings, and the statements that answer rows, go into the savepoint. The
  * others, such as the creation of a temporary table, have run at the start of the call.
  */
-import { wrapMethod } from '../../../contracts/wrap-method.js';
+import { wrapMethod } from '../../../utils/wrap-method.js';
 import { changesSettings } from '../../../sql/connection-settings.js';
 import { answersRows, type SqlFamily } from '../../../sql/statements.js';
-import type { DataSourceRecord } from '../data-source-record.js';
-import { isConnected, runnerBehind, textOfQuery, type Runner } from '../private-members.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import { isConnected, runnerBehind, textOfQuery, type Runner } from '../internals/private-members.js';
 
 /** The stand-ins whose hooks are running, and what replaces TypeORM's `query` for each. */
 export const standIns = new WeakMap<Runner, Runner['query']>();

@@ -1,7 +1,7 @@
 /** Remembers the values with which an entity was loaded, and finds the columns to which `save()` would write such a value back. */
 import { types } from 'node:util';
-import { ownValue } from '../../../contracts/proxied-providers.js';
-import type { Column, EntityMetadata, Mapping, SelectBuilder } from '../private-members.js';
+import { ownValue } from '../../../utils/provider-proxies.js';
+import type { Column, EntityMetadata, Mapping, SelectBuilder } from '../internals/private-members.js';
 
 /** The values of one entity, before any `@AfterLoad()` has changed them. */
 export class LoadedValues {

@@ -5,7 +5,7 @@
 import { mayCall } from '../../../sql/functions.js';
 import { rowsOf } from '../../../sql/rows.js';
 import { isRead, locksRows, mayRead, namesIn, readsNothing, statementsOf } from '../../../sql/statements.js';
-import type { Transaction } from '../../../transactions/transaction.js';
+import type { Transaction } from '../../../transactions/state/transaction.js';
 import { listenToStatements } from '../drivers/mysql2-statements.js';
 
 /** A time in which the connection has sent only plain reads. It has the {@link namesIn} each of them. */

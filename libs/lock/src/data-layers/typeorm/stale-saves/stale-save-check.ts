@@ -13,13 +13,13 @@
  * `read-periods.ts` says whether the transaction itself may have changed the row, and `loaded-values.ts` compares the columns.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { carriers, levelOf } from '../../../transactions/carriers.js';
+import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
 import { ASK_ISOLATION, keepsSnapshot } from '../../../transactions/guards/isolation.js';
-import type { Level } from '../../../transactions/level.js';
+import type { Level } from '../../../transactions/state/level.js';
 import { chainOf } from '../../../transactions/tenants/setting-values.js';
-import { isInsideLock, type Transaction } from '../../../transactions/transaction.js';
-import { isJoined, type DataSourceRecord } from '../data-source-record.js';
-import type { Column, EntityMetadata, Runner, SelectBuilder } from '../private-members.js';
+import { isInsideLock, type Transaction } from '../../../transactions/state/transaction.js';
+import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
+import type { Column, EntityMetadata, Runner, SelectBuilder } from '../internals/private-members.js';
 import { LoadedValues, readsWholeRows } from './loaded-values.js';
 import { mayHaveWritten, ReadPeriods, type ReadPeriod } from './read-periods.js';
 
@@ -45,8 +45,8 @@ const checks = new WeakMap<Level, StaleSaveCheck>();
 /** The check of the lowered transaction in which a runner's queries run, if any. */
 export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   if (!isJoined(runner) || runner.joinedTransaction.openSavepoints === 0) return undefined;
-  const level = levelOf(carriers.get(runner) ?? { transaction: runner.joinedTransaction });
-  const scope = chainOf(level).find(({ isScope }) => isScope);
+  const level = levelOf(handleRegistry.get(runner) ?? { transaction: runner.joinedTransaction });
+  const scope = chainOf(level).find(({ ownsSettings }) => ownsSettings);
   return scope && checks.get(scope);
 }
 

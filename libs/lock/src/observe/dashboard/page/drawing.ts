@@ -1,7 +1,7 @@
 import { html, nothing, svg, type SVGTemplateResult, type TemplateResult } from 'lit-html';
 import { MAX_REMEMBERED_CALLS } from '../../../contracts/lock-list.js';
-import type { Activity, Hold, Span } from '../../watch/picture.types.js';
-import { count, duration } from '../../watch/words.js';
+import type { Activity, Hold, Span } from '../../watch/model/dashboard.types.js';
+import { count, duration } from '../../watch/model/formatting.js';
 
 /*
  * Parts of both the overview and a single lock: headings, the time axis with holds and waits, and the people right of it.

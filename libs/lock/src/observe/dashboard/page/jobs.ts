@@ -1,6 +1,13 @@
 import { html, nothing, type TemplateResult } from 'lit-html';
-import type { Hold, JobRow, LockLane } from '../../watch/picture.types.js';
-import { duration, lastTime, logTime, nextTime, stateOfJob, type Headline } from '../../watch/words.js';
+import type { Hold, JobRow, LockLane } from '../../watch/model/dashboard.types.js';
+import {
+  duration,
+  lastTime,
+  logTime,
+  nextTime,
+  stateOfJob,
+  type Headline,
+} from '../../watch/model/formatting.js';
 import { bar, classOf, fact, marks, outlines, time, usualActivity } from './drawing.js';
 
 /*

@@ -1,6 +1,6 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { ListedHolder, ListedWaiter } from '../../../contracts/lock-list.js';
-import type { LockLane, LockPicture } from '../../watch/picture.types.js';
+import type { LockLane, LockPicture } from '../../watch/model/dashboard.types.js';
 import {
   callerOf,
   callText,
@@ -18,7 +18,7 @@ import {
   stateOf,
   wasReleased,
   type Headline,
-} from '../../watch/words.js';
+} from '../../watch/model/formatting.js';
 import {
   activity,
   AXIS_LINES,

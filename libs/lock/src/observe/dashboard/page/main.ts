@@ -1,6 +1,6 @@
 import { render } from 'lit-html';
-import type { LockPicture, Overview } from '../../watch/picture.types.js';
-import { callText } from '../../watch/words.js';
+import type { LockPicture, Overview } from '../../watch/model/dashboard.types.js';
+import { callText } from '../../watch/model/formatting.js';
 import { keepingFocus } from './focus.js';
 import {
   type Actions,

@@ -1,8 +1,22 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import { repeat } from 'lit-html/directives/repeat.js';
 import type { ListedHolder } from '../../../contracts/lock-list.js';
-import type { JobRow, LockLane, Overview, TemplateRow, WaiterGroup } from '../../watch/picture.types.js';
-import { callerOf, callText, duration, isUrgent, onHost, rate, stateOf } from '../../watch/words.js';
+import type {
+  JobRow,
+  LockLane,
+  Overview,
+  TemplateRow,
+  WaiterGroup,
+} from '../../watch/model/dashboard.types.js';
+import {
+  callerOf,
+  callText,
+  duration,
+  isUrgent,
+  onHost,
+  rate,
+  stateOf,
+} from '../../watch/model/formatting.js';
 import {
   activity,
   AXIS_LINES,

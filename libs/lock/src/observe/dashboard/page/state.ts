@@ -1,4 +1,4 @@
-import type { LockLane, LockPicture, Overview } from '../../watch/picture.types.js';
+import type { LockLane, LockPicture, Overview } from '../../watch/model/dashboard.types.js';
 
 /** What the part of the address behind its # asks for. */
 export interface Route {

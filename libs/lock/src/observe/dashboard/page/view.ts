@@ -1,6 +1,14 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
-import type { LockLane, Overview, StoreState } from '../../watch/picture.types.js';
-import { ago, clock, count, duration, headlineOf, isUnused, type Headline } from '../../watch/words.js';
+import type { LockLane, Overview, StoreState } from '../../watch/model/dashboard.types.js';
+import {
+  ago,
+  clock,
+  count,
+  duration,
+  headlineOf,
+  isUnused,
+  type Headline,
+} from '../../watch/model/formatting.js';
 import { fitAxis, HATCHING, HISTORY_LIMIT, legend } from './drawing.js';
 import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';

@@ -5,7 +5,7 @@ import { SCRIPTS } from '../core/scripts/scripts.generated.js';
 import type { LocalClock } from '../local-clock.js';
 import type { ScriptName, ServerConnection } from '../lock-route.types.js';
 import { InboxWatch } from './inbox-watch.js';
-import type { ServerFacts } from './server-facts.js';
+import type { ServerFacts } from './server-info.js';
 
 /** How long a server with unanswered commands may be silent (milliseconds). A half-open connection emits no error. */
 const MAX_SILENCE = 2_000;

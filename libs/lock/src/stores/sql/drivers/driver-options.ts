@@ -1,5 +1,5 @@
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { tlsOf } from '../../../contracts/settings.js';
+import { tlsOf } from '../../../contracts/options/settings.js';
 import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
 
 type Options = Readonly<Record<string, unknown>>;

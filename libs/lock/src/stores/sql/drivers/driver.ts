@@ -1,4 +1,4 @@
-import { type OptionalPackage, unfitPackage } from '../../../contracts/optional-packages.js';
+import { type OptionalPackage, unfitPackage } from '../../../contracts/options/optional-packages.js';
 import type { JobTable } from '../../../sql/job-table.js';
 import type { LeaseTable } from '../../../sql/lease-table.js';
 

@@ -1,0 +1,109 @@
+import { LockKeyError } from '../lock-error.js';
+import { hexOfObjectId } from './mongo-object-id.js';
+
+/** The longest key, in bytes of UTF-8. */
+export const MAX_KEY_BYTES = 1_024;
+
+/**
+ * Whether {@link checkKey} will refuse any key with this text. Such text is passed on to it as it is, because escaping, normalizing or
+ * splitting megabytes would take seconds, and many times their memory.
+ */
+export function isOverlong(text: string): boolean {
+  return text.length > MAX_KEY_BYTES;
+}
+
+/** Stands for all keys that are not worth a name of their own, such as ids. */
+export const OTHER_KEYS = '<other keys>';
+
+const RESERVED = /[:%<>{}\p{Cc}]/gu;
+const ESCAPE = /%([0-9A-F]{2})/g;
+/** Control characters, and halves of a surrogate pair: UTF-8 has no form for those, so that two keys would become one. */
+const UNUSABLE = /[\p{Cc}\p{Cs}]/u;
+
+/**
+ * Escapes a value, so that it can't reach beyond its own segment of a key: `a:b` becomes `a%3Ab`. An ObjectId is its hex text.
+ *
+ * @throws {LockKeyError} the value is no string, finite number, bigint or ObjectId.
+ */
+export function escapeSegment(value: string | number | bigint | { toHexString(): string }): string;
+export function escapeSegment(value: unknown): string {
+  if (typeof value !== 'string') return textOfId(value);
+  if (isOverlong(value)) {
+    // A key function may hash the result, so it is not refused. One `replace` would keep all its matches in memory.
+    const half = value.length >> 1;
+    return escapeSegment(value.slice(0, half)) + escapeSegment(value.slice(half));
+  }
+  return value.replace(
+    RESERVED,
+    (character) => `%${character.charCodeAt(0).toString(16).toUpperCase().padStart(2, '0')}`,
+  );
+}
+
+function textOfId(value: unknown): string {
+  const text = typeof value === 'bigint' || Number.isFinite(value) ? String(value) : hexOfObjectId(value);
+  if (text !== undefined) return text;
+  const got = value === null || typeof value === 'number' ? String(value) : `a value of type ${typeof value}`;
+  throw new LockKeyError(
+    `escapeSegment needs a string, a finite number, a bigint or an ObjectId, but got ${got}. Pass the id of what is locked.`,
+  );
+}
+
+/** The value that {@link escapeSegment} was given. */
+export function unescapeSegment(segment: string): string {
+  return segment.replace(ESCAPE, (_, code: string) => String.fromCharCode(Number.parseInt(code, 16)));
+}
+
+/** The key's first segment, which says what kind of resource is locked: `stock` for `stock:42`. */
+export function resourceOf(key: string): string {
+  const end = key.indexOf(':');
+  return end < 0 ? key : key.slice(0, end);
+}
+
+/** What a missing value becomes in a template literal. All calls without it would share one lock. */
+const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
+
+/** The first segment that stands for a missing value. Two colons belong to a value, such as an IPv6 address. */
+export function forgottenSegmentOf(key: string): string | undefined {
+  return key
+    .replace(/^::|::$/g, '')
+    .split(/:+/)
+    .find((segment) => FORGOTTEN.has(segment));
+}
+
+/** The start of a refused key, for a message. It may come from a client, so it must not forge a log line or steer a terminal. */
+export function printable(key: string, maxLength = 100): string {
+  const start = key.length > maxLength ? `${key.slice(0, 60)}…` : key;
+  return JSON.stringify(start)
+    .slice(1, -1)
+    .replace(
+      /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu,
+      (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, '0')}`,
+    );
+}
+
+/**
+ * Refuses what no strategy can lock.
+ *
+ * @throws {LockKeyError} the key is no string, empty, longer than 1 024 bytes, or holds control characters or lone surrogates.
+ */
+export function checkKey(key: string): void {
+  if (typeof key !== 'string' || key === '') {
+    throw new LockKeyError(
+      `A key must be a string that is not empty, but got ${key === '' ? "''" : `a value of type ${typeof key}`}. ` +
+        "Name what is locked, for example 'stock:42'.",
+    );
+  }
+  const bytes = Buffer.byteLength(key);
+  if (bytes > MAX_KEY_BYTES) {
+    throw new LockKeyError(
+      `The key "${printable(key)}" has ${bytes} bytes, and ${MAX_KEY_BYTES} are the most. Lock by an id or a hash instead.`,
+      { key: printable(key) },
+    );
+  }
+  if (UNUSABLE.test(key)) {
+    throw new LockKeyError(
+      `The key "${printable(key)}" has control characters or a half of a surrogate pair. Escape the values that it is made of with escapeSegment(value).`,
+      { key: printable(key) },
+    );
+  }
+}

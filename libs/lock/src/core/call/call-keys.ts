@@ -1,0 +1,102 @@
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
+import { checkKey, resourceOf } from '../../contracts/keys/lock-key.js';
+import type { LockStrategy } from '../../contracts/lock-strategy.js';
+import { storedKey } from '../../contracts/keys/stored-key.js';
+import { currentFrame, isCall } from '../call-tree/frames.js';
+import type { CallSpec } from './call-spec.js';
+
+/** A key that a call takes. */
+export interface CallKey {
+  /** What the store sees. */
+  readonly key: string;
+  /** What the caller, its lease and its events see. */
+  readonly typed: string;
+}
+
+/** Keys are taken one after another, so many more would outlast any `waitTime`. */
+const MAX_KEYS_PER_CALL = 10_000;
+
+/** A call looks at all calls around it, so the time of a recursion grows with the square of its depth. */
+const MAX_NESTED_CALLS = 5_000;
+
+/**
+ * The keys as the caller spelled them, sorted, each once.
+ *
+ * @throws {LockKeyError} a key can't be locked, or there are too many.
+ * @throws {LockConfigurationError} there is no key, or the call is nested too deeply.
+ */
+export function typedKeys({ keys, label }: CallSpec): readonly string[] {
+  checkNesting(label);
+  keys.forEach(checkKey);
+  if (keys.length === 0) throw new LockConfigurationError('There is no key to lock: name at least one.');
+  if (keys.length === 1) return keys;
+  const distinct = new Set(keys);
+  if (distinct.size <= MAX_KEYS_PER_CALL) return [...distinct].sort();
+  throw new LockKeyError(
+    `${label} wants ${distinct.size} keys, and one call can lock ${MAX_KEYS_PER_CALL} at most. ` +
+      'Lock one key that stands for them all, or work in parts.',
+  );
+}
+
+/** Each is a savepoint, and the time and memory for those grow with the square of their number. */
+const MAX_NESTED_TRANSACTIONAL = 1_000;
+
+function checkNesting(label: string): void {
+  let [depth, savepoints] = [0, 0];
+  for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+    if (isCall(frame.node) && frame.node.isHolding) depth += 1;
+    else if (frame.node.kind === 'transaction' && frame.outer !== undefined && isCall(frame.outer.node))
+      savepoints += 1;
+  }
+  if (depth < MAX_NESTED_CALLS && savepoints < MAX_NESTED_TRANSACTIONAL) return;
+  const [kind, most] =
+    depth < MAX_NESTED_CALLS ? ['transactional', MAX_NESTED_TRANSACTIONAL] : ['locked', MAX_NESTED_CALLS];
+  throw new LockConfigurationError(
+    `${label} is inside ${most} ${kind} calls, and ${most} can be nested at most. ` +
+      'Check for an endless recursion, or use a loop.',
+  );
+}
+
+/**
+ * The keys to take, in the order of what the store sees, each once.
+ *
+ * @param namesRow - whether the strategy itself finds one row for all spellings of a key
+ */
+export function keysToTake(
+  options: LockOptions,
+  typed: readonly string[],
+  namesRow: (options: LockOptions, key: string) => boolean,
+): readonly CallKey[] {
+  const keys = typed.map((each): CallKey => {
+    const key = storedKey(each, options);
+    return { key: key === each || namesRow(options, each) ? each : key, typed: each };
+  });
+  if (keys.every((each) => each.key === each.typed)) return keys;
+  const distinct = new Map(keys.map((each) => [each.key, each]));
+  return [...distinct.values()].sort((one, other) => (one.key < other.key ? -1 : 1));
+}
+
+/** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
+export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy, key: string): boolean {
+  return locksInTransaction === true && resources.includes(resourceOf(key));
+}
+
+/** `typeormLock()` has these methods. It knows its columns once it is connected. */
+export interface RowStrategy extends LockStrategy {
+  whyNeverLocked?(template: string): string | undefined;
+  textColumnOf?(resource: string): string | undefined;
+  /** The name of the entity whose rows the keys of a resource lock. */
+  entityOf?(resource: string): string | undefined;
+  isOnMysql?(): boolean;
+}
+
+/** @throws {LockConfigurationError} a call with `holdAtLeast` would run once per spelling of its row's value. */
+export function checkRowHold(label: string, strategy: RowStrategy, key: string): void {
+  const column = strategy.textColumnOf?.(resourceOf(key));
+  if (column === undefined) return;
+  throw new LockConfigurationError(
+    `${label} has holdAtLeast on a row that is mapped by the text ${column}, so it would run once per spelling, as for 'Ann' and 'ann'. ` +
+      'Begin its key with a word that is not in the resources of typeormLock(). If each value has only one spelling, set normalize: false.',
+  );
+}

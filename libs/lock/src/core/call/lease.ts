@@ -1,0 +1,160 @@
+/** What the application sees of a held lock: `Lease`, and `currentLease()`, which finds it. The state is in `locked-call.ts`. */
+import { readDuration } from '../../contracts/options/lock-options.js';
+import { currentFrame, type TreeNode } from '../call-tree/frames.js';
+import type { Hold } from '../call-tree/hold.js';
+import type { TimeLimit } from '../call-tree/time-limit.js';
+import type { HoldingCall } from './holding-call.js';
+
+/**
+ * The call behind a {@link Lease}.
+ *
+ * @internal
+ */
+export interface LeasedCall extends HoldingCall {
+  readonly key: string;
+  readonly lease: Lease;
+  readonly signalOfLease?: AbortSignal;
+  holdOf(key: string): Hold | undefined;
+  run<T>(work: () => Promise<T>): Promise<T>;
+  release(): Promise<void>;
+}
+
+/**
+ * A lock that is held, or several. Release it, or let `await using` do so.
+ *
+ * With a strategy whose lock is a database transaction (`typeormLock`), {@link Lease.run} writes in that transaction.
+ * The release commits it if all of the work succeeded, and rolls it back otherwise.
+ *
+ * @publicApi
+ */
+export class Lease implements AsyncDisposable {
+  readonly keys: readonly string[];
+
+  /** @internal */
+  constructor(private readonly call: LeasedCall) {
+    this.keys = call.keys;
+  }
+
+  /** The key, or the first one of several. */
+  get key(): string {
+    return this.call.key;
+  }
+
+  /** The fencing token of the first key: rises with every holder. Undefined where the strategy has none. */
+  get token(): number | undefined {
+    return this.call.holdOf(this.key)?.granted.lease.token;
+  }
+
+  /** The fencing token of each key that has one. */
+  get tokens(): ReadonlyMap<string, number> {
+    const tokens = new Map<string, number>();
+    for (const key of this.keys) {
+      const token = this.call.holdOf(key)?.granted.lease.token;
+      if (token !== undefined) tokens.set(key, token);
+    }
+    return tokens;
+  }
+
+  /**
+   * Aborts with a `LockLostError` as its reason when the lock is lost. Pass it to `fetch` and other cancellable calls. A
+   * release does not abort it: un-awaited work learns of the release by {@link Lease.assertHeld}.
+   */
+  get signal(): AbortSignal {
+    return this.call.signalOfLease ?? this.call.signal;
+  }
+
+  /** Milliseconds until the lock expires unless it is renewed. 0 once it is lost or released, and where there is no lock. */
+  get remaining(): number {
+    if (this.call.holds.length === 0 || this.isReleased || this.isLost) return 0;
+    return Math.min(
+      ...this.call.holds.map(({ granted }) => granted.lease.remaining),
+      ...this.timeLimits.map(({ remaining }) => remaining),
+    );
+  }
+
+  /** Whether this lease was released, or the lock that it borrows from an outer lease. */
+  get isReleased(): boolean {
+    return !this.call.isHolding;
+  }
+
+  /** Whether the lock was lost before it was released. */
+  get isLost(): boolean {
+    return this.call.isLost;
+  }
+
+  /**
+   * Makes the lock last for at least this long from now, beyond `holdAtMost` too. Never shortens it.
+   *
+   * @param time - milliseconds, or text such as `'5m'`. At most 24 days.
+   * @throws {LockConfigurationError} the duration is out of its range.
+   * @throws {LockNotOwnedError} the lease was released.
+   * @throws {LockLostError} the lock was lost.
+   * @throws {LockUnavailableError} the store did not answer.
+   */
+  async extend(time: number | string): Promise<void> {
+    const duration = readDuration('Lease.extend', 'duration', time);
+    this.assertHeld();
+    await Promise.all(this.call.holds.map(({ granted }) => granted.lease.extend(duration)));
+    this.assertHeld();
+    for (const limit of this.timeLimits) limit.extend(duration);
+  }
+
+  /**
+   * Throws unless the lock is held. The check is cheap, so make it before each step that can't be undone.
+   *
+   * @throws {LockNotOwnedError} the lease was released, or the method runs without a lock (`whenUnavailable: 'run'`).
+   * @throws {LockLostError} the lock was lost.
+   */
+  assertHeld(): void {
+    this.call.assertHeld();
+  }
+
+  /**
+   * Runs work inside the lock. Calls that it makes can take the same lock again, and its queries join the lock's
+   * transaction where there is one. It also rejects if that transaction will be rolled back, because the lease has ended before
+   * the work, or other work inside it has failed.
+   */
+  run<T>(work: () => Promise<T>): Promise<T> {
+    return this.call.run(work);
+  }
+
+  /**
+   * Releases the lock. Does nothing the second time. If nested calls still run that take the same lock, the last of them
+   * releases it. If the lock is a transaction, its commit waits for them instead. An exclusive lock that was taken inside a
+   * transactional call or a `transaction()` callback lasts until that transaction ends.
+   *
+   * @throws only if the lock is a transaction that could not be committed although its work succeeded, or a subscriber has thrown
+   *   after that commit.
+   */
+  release(): Promise<void> {
+    return this.call.release();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.release();
+  }
+
+  /** The `holdAtMost` of this lease, and of those that it borrows from. */
+  private get timeLimits(): readonly TimeLimit[] {
+    return this.call.holds.flatMap(({ timeLimits }) => timeLimits);
+  }
+}
+
+/**
+ * The lease that the running method is inside: the innermost one, or the one that holds `key`. It may be lost. Undefined outside
+ * every lock, and in an un-awaited call that outlived its lock. There `currentLease()?.assertHeld()` passes, and `assertLocked()` throws.
+ *
+ * @publicApi
+ */
+export function currentLease(key?: string): Lease | undefined {
+  for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+    const call = frame.node;
+    if (!isLeasedCall(call)) continue;
+    if ((call.isHolding || call.isLost) && (key === undefined || call.keys.includes(key))) return call.lease;
+  }
+  return undefined;
+}
+
+function isLeasedCall(node: TreeNode): node is LeasedCall {
+  return node.kind === 'call';
+}

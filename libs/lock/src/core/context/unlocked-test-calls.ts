@@ -1,0 +1,66 @@
+/**
+ * The calls of a unit test that runs methods under `withoutLocks`. They are apart from the tree, so that only `assertLocked()` and
+ * `afterCommit()` take them for locked calls.
+ */
+import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
+import { keepsWrites, type LockOptions } from '../../contracts/options/lock-options.js';
+import { processGlobal } from '../../utils/process-global.js';
+
+/** The locks that a method would have. */
+export interface PretendedLocks {
+  keys(): readonly string[];
+  isOver(): boolean;
+  /** Absent for a leader, whose end no work waits for. */
+  readonly call?: PretendedCall;
+}
+
+interface PretendedCall {
+  readonly isTransactional: boolean;
+  state: 'running' | 'succeeded' | 'failed';
+  readonly atEnd: (() => void)[];
+}
+
+const storage = processGlobal('pretended-locks', () => new AsyncLocalStorage<readonly PretendedLocks[]>());
+
+/** Those around the running code, the innermost first. */
+export function simulatedLocks(): readonly PretendedLocks[] {
+  return storage.getStore() ?? [];
+}
+
+export function pretendLocks<T>(locks: PretendedLocks, work: () => T): T {
+  return storage.run([locks, ...simulatedLocks().filter((outer) => !outer.isOver())], work);
+}
+
+export function outsidePretendedLocks<T>(work: () => T): T {
+  return simulatedLocks().length === 0 ? work() : storage.run([], work);
+}
+
+/** Runs a method. The work that waits for its end begins before its caller goes on, so that a test needs no further wait. */
+export async function runUnlockedCall<T>(
+  keys: () => readonly string[],
+  options: LockOptions,
+  method: () => Promise<T> | T,
+): Promise<T> {
+  const call: PretendedCall = { isTransactional: Boolean(options.transaction), state: 'running', atEnd: [] };
+  try {
+    const result = await pretendLocks({ keys, isOver: () => call.state !== 'running', call }, method);
+    call.state = 'succeeded';
+    return result;
+  } catch (error) {
+    call.state = keepsWrites(error, options) ? 'succeeded' : 'failed';
+    throw error;
+  } finally {
+    for (const work of call.atEnd.splice(0)) work();
+  }
+}
+
+/** Runs work once the calls around it have succeeded. As with real locks, a commit stands even if a call around it fails later. */
+export function afterPretendedCalls(work: () => void): void {
+  const calls = simulatedLocks().flatMap(({ call }) => call ?? []);
+  const running = calls.find(({ state }) => state === 'running');
+  if (running !== undefined)
+    return void running.atEnd.push(AsyncResource.bind(() => afterPretendedCalls(work)));
+  const committing = calls.findLastIndex(({ isTransactional }) => isTransactional);
+  const deciding = committing < 0 ? calls : calls.slice(0, committing + 1);
+  if (deciding.every(({ state }) => state === 'succeeded')) work();
+}

@@ -1,0 +1,143 @@
+import type { OptionNames } from '../../contracts/options/known-options.js';
+import { checkDuration, WORK_OPTIONS } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { isUnset, valueOf, type Settings } from '../../contracts/options/settings.js';
+import { labelOf, lockDecorator } from './distributed-lock.decorator.js';
+import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
+import { lockedMethodsOf, type LockedMethod } from './lock-host.js';
+import { compileKey, type MethodKey } from './method-key.js';
+import { parameterNames } from './parameter-names.js';
+
+/**
+ * The options of {@link ExclusiveJob}.
+ *
+ * @publicApi
+ */
+export interface ExclusiveJobOptions extends Omit<MethodLockOptions, 'whenBusy' | 'limit' | 'shared'> {
+  /**
+   * Start each tick of the method's `@Cron` or `@Interval` on exactly one server, unless the last run still goes on. A tick is
+   * the cron's scheduled instant, or the interval's slot on the clock. A run that throws or crashes is not repeated. A manual
+   * call uses up no tick.
+   *
+   * With `false`, runs only never overlap, so each server may run a tick in turn.
+   *
+   * @defaultValue true under `@Cron` and `@Interval`, unless the job has `holdAtLeast: 0`
+   */
+  readonly oncePerTick?: boolean;
+  /**
+   * If no server was up for the latest tick, or the store was unavailable, one server runs it up to this much
+   * later. Milliseconds, or text such as `'2h'`. At most the shortest gap between two ticks plus 10 minutes, and at most 24 days.
+   *
+   * It needs a record of the job from before the tick, and `redisLock()`, `sqlLock()`, or `memoryLock()`, which holds in one process only.
+   *
+   * @defaultValue a missed tick doesn't run
+   */
+  readonly catchUp?: number;
+}
+
+/**
+ * Runs a scheduled method on one server and skips it on the others: {@link DistributedLock} with `whenBusy: 'skip'`.
+ *
+ * Under `@Cron` or `@Interval`, each tick runs once, even if it has ended before the next server's clock reaches it.
+ *
+ * It has no `limit`, because "exclusive" means one server. For a job that may run on two of them, use
+ * {@link DistributedLock} with `{ limit: 2, whenBusy: 'skip' }`.
+ *
+ * With `@Cron('0 * * * * *')` and `@ExclusiveJob('settle')` on it:
+ * ```ts
+ * async settle(): Promise<void> {
+ *   // runs on one server per minute
+ * }
+ * ```
+ *
+ * @publicApi
+ */
+export function ExclusiveJob<Key extends LockKey>(
+  key: Key,
+  { oncePerTick, catchUp, ...options }: Settings<ExclusiveJobOptions> = {},
+): LockDecorator<Key, 'skip'> {
+  const lock = lockDecorator(key, { ...options, whenBusy: 'skip' }, OPTIONS, true);
+  return (target: object, propertyKey: string | symbol, descriptor: PropertyDescriptor) => {
+    const method = descriptor?.value as (...args: unknown[]) => unknown;
+    lock(target, propertyKey, descriptor);
+    const label = labelOf(target, propertyKey);
+    const place = {
+      label,
+      get parameters(): ReturnType<typeof parameterNames> {
+        return parameterNames(target, propertyKey, method);
+      },
+    };
+    const ticks = ticksOf(label, { ...options, oncePerTick, catchUp });
+    const job: DeclaredJob = {
+      lock: lockedMethodsOf(target.constructor).at(-1) as LockedMethod,
+      key: compileKey(key, place),
+      ticks,
+      catchUp: isUnset(catchUp) ? undefined : windowOf(label, catchUp, ticks, options.whenUnavailable),
+      writtenCatchUp: catchUp,
+    };
+    Reflect.defineMetadata(JOB, job, target, propertyKey);
+  };
+}
+
+const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...WORK_OPTIONS, oncePerTick: true, catchUp: true };
+
+/** What `@ExclusiveJob` says of a method. `nest/schedules/method-jobs.ts` joins it with the method's schedule, which may come later. */
+export interface DeclaredJob {
+  /** Which of the method's locks is that of this decorator. */
+  readonly lock: LockedMethod;
+  readonly key: MethodKey;
+  /** Whether the job claims its ticks. With `required`, a method without a schedule is a mistake. */
+  readonly ticks: 'required' | 'if scheduled' | 'never';
+  /** In milliseconds. */
+  readonly catchUp: number | undefined;
+  /** With or without a unit. */
+  readonly writtenCatchUp: unknown;
+}
+
+/** In the metadata of the prototype, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+const JOB = Symbol.for('nestjs-distributed-lock:job');
+
+/** The nearest declaration of a method, which may be that of a parent class. */
+export function declaredJobOf(instance: object, propertyKey: string | symbol): DeclaredJob | undefined {
+  return Reflect.getMetadata(JOB, instance, propertyKey) as DeclaredJob | undefined;
+}
+
+function ticksOf(
+  label: string,
+  { oncePerTick, catchUp, holdAtLeast }: Settings<ExclusiveJobOptions>,
+): DeclaredJob['ticks'] {
+  if (isUnset(oncePerTick)) {
+    if (!isUnset(catchUp)) return 'required';
+    return valueOf(holdAtLeast, 'duration') === 0 ? 'never' : 'if scheduled';
+  }
+  const isOn = valueOf(oncePerTick, 'boolean');
+  if (typeof isOn === 'boolean') return isOn ? 'required' : 'never';
+  throw new LockConfigurationError(
+    `${label}: oncePerTick must be true or false, got ${JSON.stringify(oncePerTick)}.`,
+  );
+}
+
+/** A claim lasts a little longer at most. */
+const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;
+
+function windowOf(
+  label: string,
+  catchUp: unknown,
+  ticks: DeclaredJob['ticks'],
+  whenUnavailable: unknown,
+): number {
+  const window = valueOf(catchUp, 'duration');
+  checkDuration(label, 'catchUp', window, { least: 1, most: MAX_CATCH_UP_MS });
+  if (ticks === 'never') {
+    throw new LockConfigurationError(
+      `${label}: catchUp needs the ticks of the job. Remove oncePerTick: false.`,
+    );
+  }
+  if (valueOf(whenUnavailable, ['run']) === 'run') {
+    throw new LockConfigurationError(
+      `${label}: catchUp and whenUnavailable: 'run' contradict each other, because a tick that ran without its claim would run ` +
+        'again. Drop one of them.',
+    );
+  }
+  return window as number;
+}

@@ -1,0 +1,106 @@
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import type { LockBusyError } from '../../contracts/lock-error.js';
+
+/**
+ * What is locked: a template such as `'stock:<id>'`, several of them, or a function of the method's arguments.
+ *
+ * What a function returns is taken as it is: escape what comes from outside with `escapeSegment(value)`.
+ *
+ * @publicApi
+ */
+export type LockKey = string | readonly string[] | LockKeyFunction;
+
+/** Makes the key, or several, from the arguments of the call. */
+export type LockKeyFunction = (...args: never[]) => string | readonly string[];
+
+/** What to do when the lock is busy. A function is given the error and the method's arguments, and answers instead. */
+export type WhenBusy = 'throw' | 'skip' | ((error: LockBusyError, ...args: never[]) => unknown);
+
+/**
+ * The options of a locked method.
+ *
+ * @publicApi
+ */
+export interface MethodLockOptions<Busy extends WhenBusy = WhenBusy> extends Omit<LockOptions, 'whenBusy'> {
+  /**
+   * What to do when the lock stays busy for the whole `waitTime`: 'throw' a `LockBusyError`, or 'skip' the method and
+   * resolve to undefined. With 'skip', `waitTime` is 0 unless given, or a quick job would run twice. A function gets
+   * the error and the method's arguments, and answers instead. Write a literal with `as const` where the method's type has it:
+   * `() => 'busy' as const`. With `typeormLock()`, even 'skip' waits for a connection, and throws if it gets none.
+   *
+   * @defaultValue 'throw'
+   */
+  readonly whenBusy?: Busy;
+}
+
+/** The value of `batch`, as a number or as text. */
+export type BatchSize = number | string | undefined;
+
+/** The option of a method that takes a list and returns a list. */
+export interface BatchOption<Size extends BatchSize = BatchSize> {
+  /**
+   * Let waiting calls share one run of up to this many items. The last parameter is the list, and the method returns one result
+   * per item, in their order. Each caller gets its own part of the results.
+   *
+   * The method runs in no caller's async context, so a tenant or user must be an argument, or a part of each item.
+   *
+   * @defaultValue none
+   */
+  readonly batch?: Size;
+}
+
+/** A method decorator that fits only methods which can be locked in this way. */
+export type LockDecorator<Key extends LockKey, Busy extends WhenBusy, Size extends BatchSize = undefined> = <
+  Method extends AnyMethod,
+>(
+  target: object & { readonly prototype?: never },
+  propertyKey: string | symbol,
+  descriptor: TypedPropertyDescriptor<Method> & Lockable<Method, Key, Busy> & Batchable<Method, Size>,
+) => void;
+
+type AnyMethod = (...args: never[]) => unknown;
+
+/**
+ * `unknown` for a method that can be locked, else a sentence for the compiler's message. It is a conditional type,
+ * because a signature with a rest tuple gets optional parameters and wider functions wrong.
+ */
+type Lockable<Method extends AnyMethod, Key extends LockKey, Busy extends WhenBusy> = [
+  ReturnType<Method>,
+] extends [PromiseLike<unknown>]
+  ? Key extends string | readonly string[]
+    ? AnswersBusy<Method, Busy>
+    : Key extends (...args: Parameters<Method>) => string | readonly string[]
+      ? AnswersBusy<Method, Busy>
+      : 'The parameters of the key function must take the arguments of the method'
+  : 'A locked method must return a Promise';
+
+/** The whole of {@link BatchSize} comes from options that were passed on, which may have no `batch`. */
+type Batchable<Method extends AnyMethod, Size extends BatchSize> = [Size] extends [undefined]
+  ? unknown
+  : number | string extends Size
+    ? unknown
+    : Parameters<Method> extends readonly [...unknown[], readonly unknown[]]
+      ? [Awaited<ReturnType<Method>>] extends [readonly unknown[] | undefined]
+        ? [Awaited<ReturnType<Method>>] extends [undefined]
+          ? ResultsMissing
+          : unknown
+        : ResultsMissing
+      : 'The last parameter of a method with batch must be its list, as in sell(id: number, orders: Order[])';
+
+type ResultsMissing = 'A method with batch must return one result per item, as in Promise<Sale[]>';
+
+/** The compiler infers the whole of {@link WhenBusy} where the option is not given. */
+type AnswersBusy<Method extends AnyMethod, Busy extends WhenBusy> = WhenBusy extends Busy
+  ? unknown
+  : 'skip' extends Busy
+    ? undefined extends Awaited<ReturnType<Method>>
+      ? unknown
+      : 'A method that is skipped resolves to undefined: its return type must say so, as in Promise<Stock | undefined>'
+    : Busy extends 'throw' | BusyAnswer<Method>
+      ? unknown
+      : 'The function in whenBusy must take the error and the arguments of the method, and answer what the method answers. Write literals with `as const`';
+
+type BusyAnswer<Method extends AnyMethod> = (
+  error: LockBusyError,
+  ...args: Parameters<Method>
+) => Awaited<ReturnType<Method>> | PromiseLike<Awaited<ReturnType<Method>>>;

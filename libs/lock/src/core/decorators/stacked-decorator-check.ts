@@ -1,0 +1,50 @@
+/**
+ * A handler's lower lock decorator runs inside the lock of the upper one, where an event is an ordinary call with a short wait.
+ *
+ * While a lower decorator waits, the upper lock stays held, and the handler starts even if that lock was lost.
+ */
+import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { lockedMethodsOf, type LockedMethod } from './lock-host.js';
+import { EVENT_WAIT_MS, limitsWait } from '../features/events/event-waits.js';
+
+/** @throws {LockConfigurationError} a handler's lower lock gives up sooner than the top one, although its decorator doesn't ask for that. */
+export function checkLowerLocks(
+  owner: object,
+  handlers: ReadonlySet<LockedMethod>,
+  defaults: LockDefaults | undefined,
+): void {
+  const { waitTime, normalize } = resolveLockOptions({}, defaults);
+  // A class lists the lowest decorator first.
+  const locks = lockedMethodsOf(owner).filter((lock) => handlers.has(lock));
+  const impatient = locks.find((lower, index) => {
+    const { propertyKey, template, options } = lower;
+    const above = locks.slice(index + 1).filter((lock) => lock.propertyKey === propertyKey);
+    const top = above.at(-1)?.options;
+    const alike = above.filter(
+      (lock) => (lock.options.normalize ?? normalize) === (options.normalize ?? normalize),
+    );
+    const held = alike.flatMap((lock) => lock.template?.split(', ') ?? []);
+    const isReentrant =
+      template?.split(', ').every((key) => held.includes(key)) ??
+      alike.some((upper) => repeatsFunction(lower, upper));
+    if (top === undefined || isReentrant || limitsWait(options)) return false;
+    return (limitsWait(top) ? (top.waitTime ?? 0) : EVENT_WAIT_MS) > waitTime;
+  });
+  if (impatient === undefined) return;
+  throw new LockConfigurationError(
+    `${impatient.label} would drop events: an event handler waits long only for its top @DistributedLock, and a lower ` +
+      `one gives up after ${waitTime} ms. Put all keys into one decorator: @DistributedLock(['first-key', ` +
+      "'second-key']). Or give each lower decorator a long waitTime, such as { waitTime: '10m' }. The upper lock stays " +
+      'held during that wait.',
+  );
+}
+
+/** Whether two decorators take the same locks by one key function. Another strategy would be another lock. */
+function repeatsFunction({ keyFunction, options }: LockedMethod, upper: LockedMethod): boolean {
+  return (
+    keyFunction !== undefined &&
+    keyFunction === upper.keyFunction &&
+    options.strategy === upper.options.strategy
+  );
+}

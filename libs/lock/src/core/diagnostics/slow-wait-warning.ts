@@ -1,0 +1,241 @@
+/**
+ * The warnings "has waited" and "has had no query". Neither appears if `waitTime` is below one second, or is `Infinity`. The first comes
+ * at most once per 10 seconds and method. The second comes once per method, and never with `typeormTransactions()` or `typeormLock()`.
+ */
+import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
+import { LockError } from '../../contracts/lock-error.js';
+import { GRACE_PERIOD, type LockState, type LockRequest } from '../../contracts/lock-strategy.js';
+import { Logger } from '../../utils/logger.js';
+import { startInEmptyContext } from '../../utils/empty-context.js';
+import type { AcquiredLocks, CallList, TrackedLock } from './lock-tracker.js';
+import { Throttle } from '../../utils/log-throttle.js';
+import {
+  adviceOnKeyless,
+  adviceOnLease,
+  adviceOnNesting,
+  adviceOnPool,
+  isNested,
+  type PooledStrategy,
+} from './wait-advice.js';
+
+/** Calls with a shorter `waitTime` are not watched (milliseconds). */
+const MIN_WAIT_TIME = 1_000;
+
+/** At most one warning per method in this time, so that a contended key can't fill the log (milliseconds). */
+const WARNING_INTERVAL = 10_000;
+
+/** Milliseconds after which the wait of an event is logged again. */
+const REPEAT_INTERVAL = 60_000;
+
+/** Milliseconds between two checks of the waiting calls. */
+const LOOK_INTERVAL = 100;
+
+/** Of a longer time between two checks, the rest counts as a blocked event loop (milliseconds). */
+const MAX_LOOK_GAP = 300;
+
+/** A holder that has had the lock for less than this share of the wait is not its cause. */
+const NEW_HOLDER_SHARE = 0.1;
+
+interface Contention {
+  /** Undefined if the strategy can't be asked. */
+  readonly state: LockState | undefined;
+  readonly queueLength: number;
+  /** The most milliseconds for which the oldest holder has had the lock. Infinity if that is unknown. */
+  readonly heldFor: number;
+}
+
+/**
+ * Warns when a call has waited half its `waitTime`, with the holder and the length of the queue. And when a holder's transaction has
+ * stood still for as long, because it may be waiting for itself.
+ */
+export class SlowWaits {
+  private readonly logger = new Logger('DistributedLock');
+  private readonly throttle = new Throttle(WARNING_INTERVAL);
+  /** Each method is told once, because it may only be slow. */
+  private readonly stalledMethods = new Set<string>();
+  /** One timer for all waits: a timer per wait would cost every call more than all other work here. */
+  private timer: NodeJS.Timeout | undefined;
+  private lookedAt = 0;
+
+  constructor(
+    private readonly waiting: CallList,
+    private readonly holding?: CallList,
+    private readonly acquired?: AcquiredLocks,
+  ) {}
+
+  /** Starts the timer that checks the waiting calls, unless it runs already. */
+  watch({ facts: { request } }: TrackedLock): void {
+    if (this.timer !== undefined || !isWorthWatching(request)) return;
+    this.timer = setInterval(() => this.look(), LOOK_INTERVAL).unref();
+  }
+
+  private look(): void {
+    const now = performance.now();
+    let isNeeded = false;
+    this.waiting.forEach((call) => {
+      const { request } = call.facts;
+      if ((call.loggedAt !== 0 && !isPatient(call)) || !isWorthWatching(request)) return;
+      isNeeded = true;
+      call.blockedFor += Math.max(0, now - Math.max(this.lookedAt, call.startedAt) - MAX_LOOK_GAP);
+      const slowAt = call.startedAt + call.blockedFor + slowAfter(call);
+      if (now < (call.loggedAt === 0 ? slowAt : call.loggedAt + REPEAT_INTERVAL)) return;
+      call.loggedAt = now;
+      void this.warn(call, now - call.startedAt);
+    });
+    this.lookedAt = now;
+    this.holding?.forEach((call) => {
+      const { request } = call.facts;
+      const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
+      const stalledFor = transaction?.stalledFor;
+      if (call.isStallLogged || !isWorthWatching(request)) return;
+      // The transaction of a new holder may not have begun yet.
+      isNeeded ||= now - call.takenAt < request.waitTime;
+      if (stalledFor === undefined) return;
+      isNeeded = true;
+      call.isStallLogged = stalledFor >= slowAfter(call);
+      if (call.isStallLogged) this.warnOfStall(call, stalledFor, transaction?.wording?.handle);
+    });
+    if (isNeeded) return;
+    clearInterval(this.timer);
+    this.timer = undefined;
+  }
+
+  private async warn(waiter: TrackedLock, waited: number): Promise<void> {
+    const { facts: call, frame, startedAt } = waiter;
+    const { label, key, template } = call.event;
+    if (!this.throttle.allows(label)) return;
+    const strategy: PooledStrategy = call.strategy;
+    const onOwnPool = strategy.adviceOnPool?.(key);
+    const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool ?? this.adviceOnHolders(waiter);
+    const onLease = adviceOnLease(call, this.acquired);
+    let facts: string;
+    try {
+      const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
+      const onNesting = adviceOnNesting(waiter, contention.heldFor);
+      const isMoving = waiter.takenAt !== 0 || contention.heldFor < waited * NEW_HOLDER_SHARE;
+      const onKeyless = isMoving ? undefined : adviceOnKeyless(call, contention.state);
+      const advice =
+        contention.state?.holders.at(0)?.name === GRACE_PERIOD
+          ? [
+              'Redis has restarted or lost data, so no new call gets the lock during a grace period, in which an earlier ' +
+                'holder may still be running. The grace period ends by itself, so you need not act.',
+            ]
+          : [onNesting, onPool ?? onKeyless ?? this.adviceFor(waiter, contention, waited), onLease];
+      // If the call has got the lock meanwhile, the store names that call as the holder.
+      facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
+    } catch (error) {
+      facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
+    }
+    // The template where there is one, because keys can have personal data.
+    this.log(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
+  }
+
+  /** Names the pool if, during this wait, the key's holders in this process have spent most of their time waiting for a connection. */
+  private adviceOnHolders(waiter: TrackedLock): string | undefined {
+    const { key, label } = waiter.facts.event;
+    const holds = waiter.template.past.all().filter((past) => past.key === key && past.to > waiter.startedAt);
+    this.holding?.forEach(({ facts, takenAt, work }) => {
+      if (facts.event.key === key && facts.strategy === waiter.facts.strategy)
+        holds.push({ key, label, from: takenAt, to: performance.now(), poolWait: work?.poolWait });
+    });
+    let [held, waited] = [0, 0];
+    for (const { from, to, poolWait } of holds) {
+      held += to - from;
+      if (poolWait !== undefined) waited += Math.min(to, poolWait.to) - poolWait.from;
+    }
+    return waited > held / 2 ? POOL_ADVICE : undefined;
+  }
+
+  /** Adds what this process knows. Redis counts the calls that share a grant as one holder, and MariaDB doesn't say since when. */
+  private contentionOf({ facts, history }: TrackedLock, state: LockState | undefined): Contention {
+    const { key } = facts.request;
+    let ownWaiters = 0;
+    this.waiting.forEach((other) => {
+      if (other.facts.request.key === key && other.facts.strategy === facts.strategy) ownWaiters += 1;
+    });
+    const since = state?.holders.at(0)?.since?.getTime() ?? -Infinity;
+    const freedAt = history.contended.get(key)?.freedAt ?? -Infinity;
+    return {
+      state,
+      queueLength: Math.max(state?.waiters.length ?? 0, ownWaiters),
+      // This compares the store's clock with ours: exact enough for people.
+      heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - freedAt)),
+    };
+  }
+
+  /** The cause of a holder's delay is unknown here. Its own process names it, if it sees one: see {@link warnOfStall}. */
+  private adviceFor(waiter: TrackedLock, { queueLength, heldFor }: Contention, waited: number): string {
+    if (isPatient(waiter)) return EVENT_ADVICE;
+    // Only a decorated method has arguments, and the option `batch`. Nested calls are never combined.
+    const { args, batch } = waiter.facts.call;
+    const mayBatch = args !== undefined && batch === undefined && !isNested(waiter);
+    return mayBatch && queueLength > 1 && heldFor < waited * NEW_HOLDER_SHARE ? BATCH_ADVICE : USUAL_ADVICE;
+  }
+
+  private warnOfStall(
+    { facts: { event } }: TrackedLock,
+    stalledFor: number,
+    handle = 'that transaction',
+  ): void {
+    if (this.stalledMethods.has(event.label)) return;
+    this.stalledMethods.add(event.label);
+    this.log(
+      `${event.label} holds ${event.template ?? event.key}, and its transaction has had no query for ` +
+        `${(stalledFor / 1_000).toFixed(1)} s. If it hangs, ${OWN_ROW}. Send that query through ${handle}. ` +
+        'If it is in outsideLocks(), start it with afterCommit() instead. ' +
+        "If it must also run after a rollback, send it from the method's caller, after the call, or don't await it.",
+    );
+  }
+
+  /** The timer has the async context of the call that started it. A logger would add that call's request to the warnings of others. */
+  private log(warning: string): void {
+    startInEmptyContext(() => this.logger.warn(warning));
+  }
+}
+
+/** Such a query is on the plain client instead of `txHost.tx`, on a second client, or in `outsideLocks()`. A method that is just slow needs no change. */
+const OWN_ROW =
+  'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';
+
+const USUAL_ADVICE =
+  'If such waits are usual, move slow work out of the locked method, or use a narrower key, such as one per row. ' +
+  "To let calls fail sooner instead, lower waitTime, as in @DistributedLock(key, { waitTime: '500ms' }).";
+
+const BATCH_ADVICE =
+  'The lock has just changed hands, so the queue moves. If it is often this long, serve many calls in one run with the option batch ' +
+  '(docs/guides/batches.md), or make the work shorter.';
+
+const POOL_ADVICE =
+  'Its holders spend most of their time waiting for a connection of the pool. Shorten the work that keeps the connections, or enlarge the pool.';
+
+const EVENT_ADVICE =
+  'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';
+
+function isPatient({ facts }: TrackedLock): boolean {
+  return facts.wait?.isPatient === true;
+}
+
+/** The ten minutes of an event are no measure of what is slow, so it counts like a call with the default `waitTime`. */
+function slowAfter(call: TrackedLock): number {
+  return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.facts.request.waitTime) / 2;
+}
+
+function isWorthWatching({ waitTime }: LockRequest): boolean {
+  return waitTime >= MIN_WAIT_TIME && waitTime !== Infinity;
+}
+
+function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
+  if (state === undefined) return '';
+  const [oldest, ...others] = state.holders;
+  const duration = oldest?.since === undefined ? '' : ` for ${(heldFor / 1_000).toFixed(1)} s`;
+  const holder =
+    oldest === undefined || oldest.name === GRACE_PERIOD ? '' : `, held by ${oldest.name}${duration}`;
+  const more = others.length === 0 ? '' : ` and ${others.length} more`;
+  return `, ${queueLength} in the queue${holder}${more}`;
+}
+
+/** With the reason, such as a wrong password, because the call may fail only minutes later. Other errors than the library's may have secrets. */
+function noAnswer(error: unknown, key: string, template = key): string {
+  const reason = error instanceof LockError ? ` ${error.message.replace(`"${key}"`, () => template)}` : '';
+  return `. The lock store can't say who has the lock: it may be down.${reason}`;
+}

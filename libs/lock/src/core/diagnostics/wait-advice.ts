@@ -1,0 +1,125 @@
+/** Finds the possible causes of a long wait that this process can see, and for which a longer `waitTime` is no remedy. */
+import { mayMeanSeconds, type LockDefaults } from '../../contracts/options/lock-options.js';
+import { ONE_ORDER, RAISE_WAIT_TIME, type LockBusyError } from '../../contracts/lock-error.js';
+import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
+import { holderAround, type Frame } from '../call-tree/frames.js';
+import { isKeptByManual, manualNodesAround } from '../call-tree/manual-transactions.js';
+import { scopeAround, type TransactionScope } from '../call-tree/transaction-scope.js';
+import { namesRowIn } from '../call/call-keys.js';
+import type { KeyRequest, CallSpec } from '../call/call-spec.js';
+import type { AcquiredLocks, TrackedLock } from './lock-tracker.js';
+
+/** The transactions whose connections a call keeps while it waits at a frame. */
+export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
+  const scope = frame && scopeAround(frame)?.transaction;
+  const manual = manualNodesAround(frame).map(({ transaction }) => transaction);
+  return scope === undefined ? manual : [scope, ...manual];
+}
+
+/** What the error of a refused call says in place of the advice to wait longer. Undefined if no other cause is in sight. */
+export function adviceOnBusy(
+  { isGracePeriod }: LockBusyError,
+  waiter: TrackedLock,
+  acquired: AcquiredLocks,
+): string | undefined {
+  const { facts, frame, startedAt } = waiter;
+  const { request, strategy } = facts;
+  const hasWaited = request.waitTime > 0;
+  const onLease = adviceOnLease(facts, acquired);
+  const onTransaction = hasWaited
+    ? (adviceOnPool(frame, startedAt) ?? adviceOnManual(strategy, request.key))
+    : undefined;
+  const advice = onTransaction ?? (onLease && `${onLease} ${OTHERWISE}`);
+  const onNesting = hasWaited && isGracePeriod !== true ? adviceOnNesting(waiter) : undefined;
+  return onNesting === undefined ? advice : `${onNesting} ${advice ?? OTHERWISE}`;
+}
+
+/** `typeormLock()` puts these words into the name of a holder that is waiting in the database. */
+export const WAITS_FOR_KEYLESS = 'waiting for a transaction without this key';
+
+/** Advice for a key that names a row. */
+export const KEYLESS_HOLDER =
+  'A transaction without this key may hold its row, such as an import or an open console.';
+
+/** Advice if the cause of a wait is outside the calls of its key. MariaDB shows a holder only once it has the row. */
+export function adviceOnKeyless(
+  { strategy, request }: KeyRequest,
+  state: LockState | undefined,
+): string | undefined {
+  if (state?.holders.at(0)?.name.includes(WAITS_FOR_KEYLESS) === true)
+    return 'Look at that transaction: it may be slow, or forgotten.';
+  return state?.held === false && namesRowIn(strategy, request.key) ? KEYLESS_HOLDER : undefined;
+}
+
+const OTHERWISE = `Otherwise try again later, or ${RAISE_WAIT_TIME}.`;
+
+/** Whether a call waits inside another lock or a transaction. */
+export function isNested({ frame }: TrackedLock): boolean {
+  return holderAround(frame) !== undefined || transactionsAround(frame).length > 0;
+}
+
+/**
+ * A transaction also keeps the locks of its finished calls, so a loop takes them in the order of its input. If the lock has changed hands
+ * in the second half of the wait, its queue is merely long. An earlier change may have led into the deadlock.
+ *
+ * @param heldFor - milliseconds for which the holder has had the lock, if the store was asked
+ */
+export function adviceOnNesting(waiter: TrackedLock, heldFor = Infinity): string | undefined {
+  const { facts, history, startedAt } = waiter;
+  const now = performance.now();
+  const servedAt = history.contended.get(facts.request.key)?.servedAt ?? -Infinity;
+  const isMoving = Math.min(heldFor, now - servedAt) < (now - startedAt) / 2;
+  if (isMoving || !isNested(waiter)) return undefined;
+  return (
+    'The call is inside another lock or a transaction, so this may be a deadlock, which no waitTime cures. If calls ' +
+    `take their keys in opposite orders, ${ONE_ORDER}: @DistributedLock(['stock:<id>', 'cart:<cartId>']).`
+  );
+}
+
+/** @param since - when the wait began, by `performance.now()` */
+export function adviceOnPool(frame: Frame | undefined, since: number): string | undefined {
+  return transactionsAround(frame)
+    .map((transaction) => transaction.adviceSince(since))
+    .find((advice) => advice !== undefined);
+}
+
+/** A strategy of the library that shares the application's pool. */
+export interface PooledStrategy extends LockStrategy {
+  /** How many connections its calls may use. Undefined before the first call. */
+  readonly connections?: number | undefined;
+  /** Whether the calls that wait for a key do so because they get no connection. */
+  lacksConnection?(key: string): boolean;
+  /** Whether the first call that waits for a key does so in the database, and keeps a connection meanwhile. */
+  waitsWithConnection?(key: string): boolean;
+  /** Cause and remedy of a long wait, if requests wait for that pool now. */
+  adviceOnPool?(key?: string): string | undefined;
+}
+
+function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
+  if (!isKeptByManual(strategy, key)) return undefined;
+  return (
+    'A transaction that this process has begun by hand keeps it until its end. If this call belongs to that transaction, pass its ' +
+    `query runner or manager as an argument of the locked method. ${OTHERWISE}`
+  );
+}
+
+/** Only a refused call says this, and not the start, because tests do mean such short times. */
+export function adviceOnUnit(
+  { options, wait }: CallSpec,
+  waitTime: number,
+  defaults: LockDefaults = {},
+): string | undefined {
+  const written = options.waitTime === undefined ? defaults : options;
+  // The library computes the `waitTime` of a patient event.
+  if (waitTime === 0 || wait?.isPatient === true || !mayMeanSeconds(written)) return undefined;
+  return `waitTime: ${waitTime} means ${waitTime} milliseconds. For seconds, write '${waitTime}s'.`;
+}
+
+/** Code after `acquire()` is not inside that lock, so a call with the same key waits for its own caller. */
+export function adviceOnLease(facts: KeyRequest, acquired: AcquiredLocks | undefined): string | undefined {
+  if (acquired?.has(facts) !== true) return undefined;
+  return (
+    'This process holds the lock through LockService.acquire(). If this call is part of the work of that lease, make ' +
+    'the call inside lease.run(() => …), so that it shares the lock.'
+  );
+}

@@ -1,0 +1,489 @@
+import {
+  LOCK_DEFAULTS,
+  type LockDefaults,
+  type LockOptions,
+  type ResolvedLockOptions,
+} from '../../contracts/options/lock-options.js';
+import {
+  LockBusyError,
+  LockConfigurationError,
+  LockError,
+  tellWholeWait,
+} from '../../contracts/lock-error.js';
+import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
+import type { LockStrategyProvider } from './lock-strategy.provider.js';
+import {
+  LATE_ANSWER_MS,
+  type LockRequest,
+  type LockStrategy,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
+import { Logger } from '../../utils/logger.js';
+import { withLowerCaseUuids } from '../../contracts/keys/stored-key.js';
+import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
+import { runAsStoreRequest, runAt, runInside } from '../call-tree/frames.js';
+import { Hold, type Granted } from '../call-tree/hold.js';
+import { lenderOf, acquireNested } from '../call-tree/reentrancy.js';
+import { scopeAround } from '../call-tree/transaction-scope.js';
+import { noteWait } from '../call-tree/wait-graph.js';
+import { checkRowHold, keysToTake, namesRowIn, typedKeys, type CallKey } from '../call/call-keys.js';
+import {
+  alwaysTransaction,
+  dataSourceOf,
+  isNeedlessOptOut,
+  type Coordinator,
+} from '../call/transaction-port.js';
+import { MaskedLossWarning } from '../diagnostics/masked-loss-warning.js';
+import { waitThrough } from './instrumentation-calls.js';
+import { KeyPrefetch } from './key-prefetch.js';
+import { MultiKeyWaits } from './multi-key-waits.js';
+import type { KeyRequest, CallSpec } from '../call/call-spec.js';
+import { waitSignalOf } from '../context/wait-signal.js';
+import type { LockOrderCheck } from '../diagnostics/lock-order-warning.js';
+import { LockReporter } from '../diagnostics/lock-reporter.js';
+import { LockedCall, type LockedCallParts } from './locked-call.js';
+import { MissingRows } from '../call/missing-rows.js';
+import type { TrackedLock, LockTracker } from '../diagnostics/lock-tracker.js';
+import { SlowWaits } from '../diagnostics/slow-wait-warning.js';
+import { transactionsAround } from '../diagnostics/wait-advice.js';
+
+/** Sends one request for a lock to its strategy. */
+export type SendRequest = (request: LockRequest) => Promise<StrategyLease>;
+
+/**
+ * The two places where a feature, such as event handlers or the shutdown, can change how a call waits. `LockRuntime` implements this
+ * interface, so that the acquirer imports none of those features.
+ */
+export interface WaitPolicy {
+  /**
+   * Called before a call asks for its first lock. Returns undefined if the call may ask now. Otherwise the acquirer awaits the
+   * promise, and then calls `delay` again.
+   */
+  delay(call: LockedCall): Promise<unknown> | undefined;
+  /** Gets one lock through `send`. The policy may change the request first, and may send it again after a rejection. */
+  request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease>;
+}
+
+/** What a {@link LockAcquirer} works with. */
+export interface LockAcquirerParts {
+  readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
+  readonly coordinator: Coordinator;
+  readonly policy: WaitPolicy;
+  readonly calls: LockTracker;
+  readonly followUps: FollowUps;
+  readonly defaults?: LockDefaults;
+  readonly instrumentation?: LockInstrumentation;
+  /** Warns of locks taken in opposite orders. Absent in production. */
+  readonly order?: LockOrderCheck;
+}
+
+/**
+ * Takes the locks that one call wants, one after another. All calls sort their keys in the same way, so two calls with several keys
+ * don't wait for each other. Nested calls still can, and `LockOrderCheck` warns of that. A nested call asks the tree first.
+ */
+export class LockAcquirer {
+  private readonly logger = new Logger('DistributedLock');
+  private readonly callParts: LockedCallParts;
+  private readonly slowWaits: SlowWaits;
+  private readonly missingRows = new MissingRows();
+
+  constructor(private readonly app: LockAcquirerParts) {
+    const { calls, coordinator, followUps } = app;
+    this.slowWaits = new SlowWaits(calls.waiting, calls.holding, calls.acquired);
+    this.callParts = { coordinator, followUps, hiddenLosses: new MaskedLossWarning() };
+  }
+
+  /** Takes all of the locks, or none. */
+  take(call: CallSpec, options: ResolvedLockOptions, isReleasedByCaller: boolean): Promise<LockedCall> {
+    const locked = this.lockedCallOf(call, options, isReleasedByCaller);
+    const later = this.app.policy.delay(locked);
+    if (later !== undefined) return later.then(() => this.take(call, options, isReleasedByCaller));
+    const signal = waitSignalOf(call);
+    if (options.transaction !== false)
+      locked.placeInPool = this.app.coordinator.placeInPool(dataSourceOf(options));
+    if (locked.outer === undefined) return this.takeAll(call, locked, signal, true);
+    return runInside(locked, () => this.takeAll(call, locked, signal, true));
+  }
+
+  /**
+   * Takes the locks for the waiting calls of a `batch`, outside any other call. It emits no events, because each of those calls has
+   * its own {@link report}. The caller calls `hold()` once it has chosen them. The run keeps no place in the pool's queue, because
+   * its later members would overtake queries that came before them.
+   */
+  takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
+    return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
+  }
+
+  /** Reports that a call waits for all its keys, without asking the store. */
+  report(call: CallSpec, options: ResolvedLockOptions): readonly LockReporter[] {
+    const keys = keysToTake(options, typedKeys(call), this.namesRow);
+    return keys.map((key) =>
+      this.beginReport(
+        this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, undefined)),
+        key,
+      ),
+    );
+  }
+
+  /** `whenUnavailable: 'run'`: a call that holds nothing. */
+  withoutLocks({ label, template, keys }: CallSpec, options: ResolvedLockOptions, error: Error): LockedCall {
+    this.logger.warn(`${label} runs WITHOUT its lock, as whenUnavailable: 'run' asks for. ${error.message}`);
+    const noLocks = new LockedCall(label, template, keys, [], options, false, this.callParts);
+    noLocks.markAcquired();
+    return noLocks;
+  }
+
+  private lockedCallOf(
+    call: CallSpec,
+    options: ResolvedLockOptions,
+    isReleasedByCaller: boolean,
+  ): LockedCall {
+    const typed = typedKeys(call);
+    const keys = keysToTake(options, typed, this.namesRow);
+    const locked = new LockedCall(
+      call.label,
+      call.template,
+      typed,
+      keys,
+      options,
+      isReleasedByCaller,
+      this.callParts,
+    );
+    locked.args = call.args;
+    return locked;
+  }
+
+  private readonly namesRow = (options: LockOptions, key: string): boolean => {
+    const { strategies } = this.app;
+    return namesRowIn(strategies.get(strategies.nameFor(key, options.strategy)), key);
+  };
+
+  private async takeAll(
+    call: CallSpec,
+    locked: LockedCall,
+    signal: AbortSignal | undefined,
+    isReported: boolean,
+  ): Promise<LockedCall> {
+    const { options, holds, keysToTake: keys, outer } = locked;
+    // Inside an open transaction, the call takes all its keys before it waits for any turn.
+    let hasPutOffTurn = false;
+    const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
+    let ahead: KeyPrefetch | undefined;
+    let later: MultiKeyWaits | undefined;
+    // The strategy sees the whole wait of an outermost call with one key.
+    const beganAt = locked.outer === undefined && keys.length === 1 ? undefined : performance.now();
+    try {
+      if (around?.isEnding === true) await around.decided();
+      if (locked.outer !== undefined || keys.length > 1) {
+        const strategies = keys.map((key) => this.check(locked, key));
+        ahead = KeyPrefetch.of(locked, strategies);
+        // An event would keep its turn at its first keys for minutes.
+        if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
+          later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
+            this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, signal), outer),
+          );
+      }
+      let { waitTime } = options;
+      for (const key of keys) {
+        const askedAt = keys.length === 1 ? 0 : performance.now();
+        let facts = this.keyRequestOf(call, options, key, waitTime, signal);
+        if (waitTime < options.waitTime) facts = markRemainingWait(facts);
+        if (key !== keys[0]) facts = { ...facts, request: { ...facts.request, arrivedAt: beganAt } };
+        if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
+        if (ahead !== undefined) facts = { ...facts, ahead };
+        if (key === later?.first) facts = { ...facts, request: { ...facts.request, later } };
+        const hold = await inTransactionsOf(locked.transactionHolds, () =>
+          isReported
+            ? this.takeOne(locked, key, facts, later)
+            : this.takeOneUnreported(locked, key, facts, later),
+        );
+        locked.add(hold);
+        if (keys.length > 1) waitTime = Math.max(0, waitTime - (performance.now() - askedAt));
+        if (around?.isOpen === true) {
+          hasPutOffTurn ||= hold.needsTurn;
+        } else if (hasPutOffTurn) {
+          // The transaction has ended meanwhile. A parallel call may now have that turn and wait for this key, so start again.
+          await Promise.all([locked.finish(false), locked.release()]);
+          return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
+        } else if (hold.needsTurn) {
+          await hold.takeTurn();
+        }
+      }
+      if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
+    } catch (error) {
+      if (beganAt !== undefined && error instanceof LockBusyError)
+        tellWholeWait(error, performance.now() - beganAt);
+      ahead?.end();
+      await Promise.all([locked.finish(false), locked.release()]);
+      throw this.missingRows.errorFor(call.label, error);
+    }
+    if (!isReported) return locked;
+    locked.markAcquired();
+    for (const hold of holds) reportOf(hold)?.listen();
+    return locked;
+  }
+
+  /** Checks one key before the call waits for any, so that a call that can never get its last lock fails at once. Returns its strategy. */
+  private check(locked: LockedCall, { key, typed }: CallKey): LockStrategy {
+    const strategy = this.strategyOf(
+      locked.label,
+      locked.options,
+      this.app.strategies.nameFor(typed, locked.options.strategy),
+    );
+    const lender = lenderOf(locked.outer, strategy, key);
+    if (lender === undefined) return strategy;
+    lender.checkReentry(locked.options.limit);
+    // The transactions around must not commit while a call waits for its turn at their key.
+    for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
+      if (scope.isEntry) scope.transaction.waitForRunningCalls();
+    }
+    return strategy;
+  }
+
+  /** Whether the call will join a transaction around it. It waits for its turns after that: see {@link LockedCall}. */
+  private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
+    if (isReleasedByCaller) return false;
+    if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
+      return !holds.some((hold) => hold.ownsTransaction);
+    return options.transaction !== false && this.app.coordinator.isActive(dataSourceOf(options));
+  }
+
+  private async takeOne(
+    locked: LockedCall,
+    key: CallKey,
+    facts: KeyRequest,
+    later: MultiKeyWaits | undefined,
+  ): Promise<Hold> {
+    if (lenderOf(locked.outer, facts.strategy, key.key) !== undefined)
+      return this.acquireInTree(locked, facts, undefined);
+    // Only the lease of a strategy that locks in a transaction tells whether that is the one around the call.
+    const isInUnseen = this.isInUnseenTransaction(facts);
+    if (isInUnseen && facts.strategy.locksInTransaction !== true)
+      throw endsBeforeCommit(locked.label, key.typed);
+    const report = this.beginReport(later?.resume(key) ?? this.app.calls.began(facts, locked.outer), key);
+    try {
+      const hold =
+        locked.outer === undefined
+          ? new Hold(grantedOf(facts, await this.acquireFromStore(facts, report)), locked)
+          : await this.acquireInTree(locked, facts, report);
+      if (isInUnseen && hold.granted.lease.transaction?.isForeign !== true) {
+        await hold.leave();
+        throw endsBeforeCommit(locked.label, key.typed);
+      }
+      report.taken(hold);
+      return hold;
+    } catch (error) {
+      this.app.order?.forget(locked.outer, key.key);
+      const laterKey = later?.keyOf(error);
+      const running = laterKey && later?.resume(laterKey);
+      report.refused(
+        withTypedKey(error, laterKey ?? key),
+        locked.options.whenUnavailable === 'run',
+        running && { key: laterKey, running },
+      );
+      throw error;
+    }
+  }
+
+  private async takeOneUnreported(
+    locked: LockedCall,
+    key: CallKey,
+    facts: KeyRequest,
+    later: MultiKeyWaits | undefined,
+  ): Promise<Hold> {
+    try {
+      const lease = await this.app.policy.request(facts, (request) => acquire(facts, request));
+      return new Hold(grantedOf(facts, lease), locked);
+    } catch (error) {
+      throw withTypedKey(error, later?.keyOf(error) ?? key);
+    }
+  }
+
+  private beginReport(running: TrackedLock, key: CallKey): LockReporter {
+    const report = new LockReporter(this.app.events, this.app.calls, running, key);
+    this.slowWaits.watch(running);
+    return report;
+  }
+
+  /**
+   * Gets a key for a nested call: from a call or transaction around it, or else from the store.
+   *
+   * @param report - undefined if a caller has the key
+   */
+  private acquireInTree(
+    locked: LockedCall,
+    facts: KeyRequest,
+    report: LockReporter | undefined,
+  ): Promise<Hold> {
+    const { event, request, strategy } = facts;
+    const { key, waitTime, signal, limit } = request;
+    const { order, events } = this.app;
+    if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
+    const askedAt = performance.now();
+    // The tree asks the store at once, unless a parallel call is asking for the same key.
+    let isDelayed = false;
+    const obtaining = acquireNested(locked.outer, {
+      call: locked,
+      strategy,
+      limit,
+      holdAtLeast: request.holdAtLeast,
+      turn: {
+        key,
+        strategy: event.strategy,
+        label: event.label,
+        waitTime,
+        signal,
+        isLent: report === undefined,
+      },
+      frame: locked.outer,
+      ignoresLoss: locked.options.whenLost === 'ignore',
+      releaseListener: {
+        ended: (failure) =>
+          failure && events.emit('releaseFailed', { ...(report?.event ?? event), ...failure }),
+      },
+      askStore: async () => {
+        const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
+        const transactions = transactionsAround(locked.outer);
+        for (const transaction of transactions) transaction.noteWait();
+        const forget =
+          transactions.length === 0
+            ? undefined
+            : noteWait(locked.outer, { blockers: () => [], atStore: { key, askedAt, waitTime } });
+        try {
+          const isNested = transactions.length > 0 && strategy.locksInTransaction === true;
+          const rest = { ...facts, request: { ...request, waitTime: left, ...(isNested && { isNested }) } };
+          const lease = await this.acquireFromStore(
+            isDelayed && left < waitTime ? markRemainingWait(rest) : rest,
+            report,
+          );
+          return grantedOf(facts, lease);
+        } finally {
+          forget?.();
+        }
+      },
+    });
+    isDelayed = true;
+    return obtaining;
+  }
+
+  private acquireFromStore(facts: KeyRequest, report: LockReporter | undefined): Promise<StrategyLease> {
+    const { instrumentation, policy } = this.app;
+    const { later } = facts.request;
+    const send = (request: LockRequest): Promise<StrategyLease> =>
+      instrumentation === undefined
+        ? acquire(facts, request)
+        : waitThrough(instrumentation, report?.event ?? facts.event, () => acquire(facts, request));
+    return later instanceof MultiKeyWaits && report !== undefined
+      ? later.during(report.running, () => policy.request(facts, send))
+      : policy.request(facts, send);
+  }
+
+  private keyRequestOf(
+    call: CallSpec,
+    options: ResolvedLockOptions,
+    callKey: CallKey,
+    waitTime: number,
+    signal: AbortSignal | undefined,
+  ): KeyRequest {
+    const { key, typed } = callKey;
+    const { holdAtMost, holdAtLeast, limit, strategy: requested, ttl: wanted } = options;
+    const name = this.app.strategies.nameFor(typed, requested);
+    const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
+    const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
+    const strategy = this.strategyOf(call.label, options, name);
+    // Beside a default that names a data source, the option switches that other transaction off.
+    if (
+      strategy.locksInTransaction === true &&
+      !call.isStream &&
+      isNeedlessOptOut(call.options, this.app.defaults)
+    )
+      if (typeof this.app.defaults?.transaction !== 'string') throw alwaysTransaction(call.label);
+    if (holdAtLeast > 0 && options.normalize) checkRowHold(call.label, strategy, typed);
+    return {
+      call,
+      event: eventOf(call, key, name),
+      request:
+        holdAtLeast > 0 && call.hasFixedJobKeys === true ? { ...request, isFixedJobKey: true } : request,
+      strategy,
+      trace: this.app.instrumentation?.traceId?.(),
+      wait: call.wait,
+    };
+  }
+
+  /** @throws {LockConfigurationError} the call can never get a lock of this strategy. */
+  private strategyOf(label: string, options: ResolvedLockOptions, name: string): LockStrategy {
+    const strategy = this.app.strategies.get(name);
+    if (options.limit !== undefined && strategy.traits.limits !== true) throw limitsMissing(label, name);
+    return strategy;
+  }
+
+  /** Whether an exclusive lock is inside a transaction whose end the library can't see. That of a test is never committed. */
+  private isInUnseenTransaction({ request, strategy }: KeyRequest): boolean {
+    const guardsRows = request.limit === undefined && strategy.isOfTest !== true;
+    return guardsRows && this.app.coordinator.isActive() && scopeAround() === undefined;
+  }
+}
+
+function endsBeforeCommit(label: string, key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} is inside an open transaction, and would release its lock before the commit, so the next holder would read old data. ` +
+      'Take the lock first: put @DistributedLock above @Transactional(), or replace both by @DistributedLock(key, { transaction: true }).',
+    { key },
+  );
+}
+
+function acquire({ strategy, ahead }: KeyRequest, request: LockRequest): Promise<StrategyLease> {
+  return runAsStoreRequest(() =>
+    ahead === undefined ? strategy.acquire(request) : ahead.acquire(strategy, request),
+  );
+}
+
+function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLease): Granted {
+  return { key: request.key, lease, strategy, strategyName: event.strategy, limit: request.limit };
+}
+
+/** An event whose first lock is a transaction keeps a connection. So it waits for further keys like any call, and then begins again. */
+function asOrdinary(facts: KeyRequest): KeyRequest {
+  const { request, wait } = facts;
+  const waitTime =
+    wait?.isPatient === true ? Math.min(request.waitTime, LOCK_DEFAULTS.waitTime) : request.waitTime;
+  return { ...facts, request: { ...request, waitTime }, wait: undefined };
+}
+
+function markRemainingWait(facts: KeyRequest): KeyRequest {
+  const { request } = facts;
+  return request.waitTime < LATE_ANSWER_MS
+    ? { ...facts, request: { ...request, isRestOfWait: true } }
+    : facts;
+}
+
+function withTypedKey(error: unknown, { key, typed }: CallKey): unknown {
+  const isOfKey =
+    error instanceof LockError && (error.key === key || error.key === withLowerCaseUuids(typed));
+  return isOfKey ? Object.assign(error, { key: typed }) : error;
+}
+
+function reportOf(hold: Hold | undefined): LockReporter | undefined {
+  return hold?.listener instanceof LockReporter ? hold.listener : undefined;
+}
+
+/** Runs work inside the transactions of locks, so that further locks join them. */
+function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Promise<T> {
+  return holds.reduceRight<() => Promise<T>>((inner, { granted }) => {
+    const { transaction } = granted.lease;
+    return transaction === undefined ? inner : () => transaction.run(inner);
+  }, work)();
+}
+
+/** The start-up checks find it too, unless the strategy depends on the arguments of the call. */
+export function limitsMissing(label: string, strategy: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has limit or shared, and its strategy "${strategy}" lets one call at a time hold a lock. ` +
+      'Use redisLock() or memoryLock() for it, or drop the option. memoryLock() holds in one process only.',
+    { strategy },
+  );
+}
+
+/** A lease shorter than this would be renewed in a hot loop. */
+const SHORTEST_TTL = 100;

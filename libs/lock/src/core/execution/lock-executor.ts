@@ -1,0 +1,280 @@
+import { types } from 'node:util';
+import { isObservable } from 'rxjs';
+import {
+  checkCombinations,
+  keepsWrites,
+  resolveLockOptions,
+  type LockDefaults,
+  type LockOptions,
+  type ResolvedLockOptions,
+} from '../../contracts/options/lock-options.js';
+import {
+  addAdvice,
+  LockBusyError,
+  LockConfigurationError,
+  LockLostError,
+  LockUnavailableError,
+} from '../../contracts/lock-error.js';
+import { eventOf } from '../../contracts/lock-events.js';
+import { ambientTransactionRunner } from '../context/outside-locks.js';
+import { typedKeys } from '../call/call-keys.js';
+import type { MethodHooks } from '../call/transaction-port.js';
+import { holdThrough } from './instrumentation-calls.js';
+import type { Lease } from '../call/lease.js';
+import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
+import type { CallSpec } from '../call/call-spec.js';
+import type { LockedCall } from './locked-call.js';
+import { adviceOnUnit } from '../diagnostics/wait-advice.js';
+import { RollbackWarning } from '../diagnostics/rollback-warning.js';
+import { LoadShedder } from './load-shedder.js';
+
+/** What a {@link LockExecutor} works with. */
+export interface LockExecutorParts extends LockAcquirerParts {
+  /** Replaces the `transaction` of a call whose lock is a transaction, or would be one without `replaceLocks`. */
+  readonly implicitTransaction?: (call: CallSpec, options: ResolvedLockOptions) => string | false | undefined;
+}
+
+/**
+ * Runs a locked call. This file is the place to start reading `core/`, which imports no store, no SQL and no ORM:
+ *
+ *     method/                 the decorator makes the keys from the arguments, and its object's LockHost passes the call on
+ *     calls/
+ *       LockRuntime           builds the parts below, and adds the features: batches, event handlers, listeners and the shutdown
+ *       LockExecutor          takes the locks, runs the method, and answers as the options say
+ *         LoadShedder         refuses a call when too many are waiting
+ *         LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from a strategy
+ *           LockReport        tells what happens to each lock, by events and in LockTracker
+ *           WaitPolicy        lets those features delay a call, or change its request. Only an interface here
+ *         LockedCall          the life of one call: hold → run the method → commit → release
+ *           Lease             what the method sees of it
+ *           Coordinator       begins and commits its transactions. Only an interface here
+ *     tree/                   which calls and transactions the running code is inside, and which locks it can borrow from them
+ *
+ * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews it, and reports its loss.
+ * `LockStrategyProvider` chooses one per key.
+ *
+ * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. A failed
+ * release never replaces the method's error. It replaces the result only if the lock is a transaction, and its commit fails or a
+ * subscriber throws after that commit.
+ *
+ * In this file, read `run`, `takeAndRun` and `runAndRelease` first. The executor imports no feature. Some of its steps are public
+ * because a batch takes its locks once for many calls, and so runs those steps separately.
+ */
+export class LockExecutor {
+  readonly acquirer: LockAcquirer;
+  readonly loadShedder: LoadShedder;
+  private readonly undoneWrites = new RollbackWarning();
+
+  constructor(private readonly app: LockExecutorParts) {
+    this.acquirer = new LockAcquirer(app);
+    this.loadShedder = new LoadShedder(app.calls.waiting);
+  }
+
+  /** Takes the locks and leaves their release to the caller. It ignores the defaults of `transaction` and `whenUnavailable`, because there is no method to run. */
+  acquire(call: CallSpec): Promise<Lease> {
+    return this.acquireWith(call, this.app.defaults);
+  }
+
+  /** {@link acquire} for a leader. It also ignores the defaults of `holdAtMost` and `holdAtLeast`, which are meant for work that ends. */
+  acquireLeadership(call: CallSpec): Promise<Lease> {
+    return this.acquireWith(call, { ...this.app.defaults, holdAtMost: undefined, holdAtLeast: undefined });
+  }
+
+  private async acquireWith(call: CallSpec, defaults: LockDefaults | undefined): Promise<Lease> {
+    const refusal = this.loadShedder.refusalOf(call);
+    if (refusal !== undefined) throw refusal;
+    const options: LockOptions = { ...call.options, transaction: false, whenUnavailable: 'throw' };
+    const resolved = resolve({ ...call, options }, defaults);
+    const take = (): Promise<LockedCall> => this.acquirer.take(call, resolved, true);
+    try {
+      return (await (ambientTransactionRunner()?.(take) ?? take())).lease;
+    } catch (error) {
+      if (error instanceof LockBusyError) addAdvice(error, adviceOnUnit(call, resolved.waitTime, defaults));
+      throw error;
+    }
+  }
+
+  /** Takes the locks, runs the work inside them, and releases them. */
+  run<T>(call: CallSpec, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+    const refusal = this.loadShedder.refusalOf(call);
+    if (refusal !== undefined) return Promise.reject(refusal);
+    return this.app.coordinator.place(
+      call,
+      () => this.takeAndRun(call, work),
+      this.isTransactional,
+      this.app.defaults,
+    );
+  }
+
+  /** Whether a call runs in a transaction, because of its option `transaction` or because one of its locks is a transaction. */
+  readonly isTransactional = (call: CallSpec): boolean => {
+    const { strategies } = this.app;
+    const { transaction, strategy } = this.optionsOf(call);
+    return (
+      transaction !== false ||
+      typedKeys(call).some(
+        (key) => strategies.get(strategies.nameFor(key, strategy)).locksInTransaction === true,
+      )
+    );
+  };
+
+  private async takeAndRun<T>(call: CallSpec, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+    const options = this.optionsOf(call);
+    let locked: LockedCall;
+    try {
+      locked = await this.acquirer.take(call, options, false);
+    } catch (error) {
+      return this.handleAcquireFailure(error, call, options, work);
+    }
+    // `await` saves two promises per call.
+    return await this.runInstrumented(locked, call, work);
+  }
+
+  /** The options of a call, completed with the module's defaults. */
+  optionsOf(call: CallSpec): ResolvedLockOptions {
+    const options = resolve(call, this.app.defaults);
+    const transaction = this.app.implicitTransaction?.(call, options);
+    return transaction === undefined ? options : { ...options, transaction };
+  }
+
+  private runInstrumented<T>(
+    locked: LockedCall,
+    call: CallSpec,
+    work: (lease: Lease) => Promise<T> | T,
+  ): Promise<T> {
+    const { instrumentation } = this.app;
+    if (instrumentation === undefined) return this.runAndRelease(locked, work);
+    const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
+    let isReleased = false;
+    // An instrumentation that queues work may begin it after a time-out, so that work takes the locks again.
+    const begin = async (): Promise<T> =>
+      this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
+    const refused = async (refusal: unknown): Promise<never> => {
+      isReleased = locked.holds.length > 0;
+      if (isReleased) await locked.finish(false).catch(() => undefined);
+      throw refusal;
+    };
+    return holdThrough(instrumentation, event, begin, refused);
+  }
+
+  /**
+   * Runs the work of a call that has its locks, commits or rolls back, and releases the locks.
+   *
+   * @param isBatch - whether the work serves several callers. It only changes the advice in the warning about undone writes.
+   */
+  async runAndRelease<T>(
+    locked: LockedCall,
+    work: (lease: Lease) => Promise<T> | T,
+    isBatch = false,
+  ): Promise<T> {
+    const { whenLost, noRollbackFor } = locked.options;
+    // A call that runs without its lock has no implicit transaction.
+    const transaction = locked.holds.length > 0 && locked.options.transaction;
+    let hasFailedAfterLoss = false;
+    const method = async (layer?: MethodHooks): Promise<T> => {
+      if (locked.needsTurns) await locked.takeTurns();
+      const preparing = (layer ?? locked.hooks)?.beforeMethod?.();
+      if (preparing !== undefined) await preparing;
+      try {
+        locked.isInMethod = true;
+        const result = await (noRollbackFor === undefined ? work(locked.lease) : catchListed(locked, work));
+        if (locked.methodEnd !== undefined && locked.deferredError !== undefined) throw locked.deferredError;
+        return rejectLazyResult(result, locked.label);
+      } catch (error) {
+        // Read before the rollback, which may itself end a lock.
+        hasFailedAfterLoss = locked.isLost;
+        const finishing = locked.transactions.beforeRollback();
+        if (finishing !== undefined) await finishing;
+        throw error;
+      } finally {
+        const starting = locked.endMethod();
+        if (starting !== undefined) await starting;
+      }
+    };
+    let result: T;
+    try {
+      result = await locked.run(transaction === false ? method : () => locked.transactions.runFenced(method));
+      if (locked.deferredError !== undefined) throw locked.deferredError;
+      // With `transaction`, `runFenced` has checked the lock after the method. A later loss doesn't undo a commit.
+      if (transaction === false && whenLost === 'throw' && locked.isLost)
+        throw lossWithResult(locked.signal.reason, result);
+    } catch (error) {
+      locked.failure = { error };
+      this.undoneWrites.note(locked, error, isBatch);
+      await locked.finish(false).catch(() => undefined);
+      throw locked.explain(error, hasFailedAfterLoss);
+    }
+    await locked.finish(true);
+    if (locked.failure === undefined) return result;
+    this.undoneWrites.noteListed(locked, locked.failure.error);
+    throw locked.failure.error;
+  }
+
+  /** The locks could not be taken: answers as `whenBusy` and `whenUnavailable` say. */
+  private async handleAcquireFailure<T>(
+    error: unknown,
+    call: CallSpec,
+    options: ResolvedLockOptions,
+    work: (lease: Lease) => Promise<T> | T,
+  ): Promise<T> {
+    if (error instanceof LockBusyError) return this.answerBusy<T>(error, call, options);
+    if (!(error instanceof LockUnavailableError) || options.whenUnavailable !== 'run') throw error;
+    return this.runInstrumented(this.acquirer.withoutLocks(call, options, error), call, work);
+  }
+
+  /** Handles a busy lock as `whenBusy` says: throws the error, returns the result of the user's function, or skips the call. */
+  async answerBusy<T>(
+    error: LockBusyError,
+    call: CallSpec,
+    { whenBusy, waitTime }: ResolvedLockOptions,
+  ): Promise<T> {
+    addAdvice(error, adviceOnUnit(call, waitTime, this.app.defaults));
+    if (whenBusy === 'throw') throw error;
+    // The types of the decorator and of the service check that the answer fits the method.
+    if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
+    // A skipped call counts on a holder to do the work, but in a grace period there may be none. A tick has its own retries.
+    if (error.isGracePeriod === true && call.asksAgain === undefined) throw error;
+    this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
+    return undefined as T;
+  }
+}
+
+function resolve({ label, options }: CallSpec, defaults: LockDefaults | undefined): ResolvedLockOptions {
+  const resolved = resolveLockOptions(options, defaults);
+  checkCombinations(resolved, label);
+  return resolved;
+}
+
+/** Runs a method with `noRollbackFor`. A listed error counts as a return, and is kept in `failure` until the locks are released. */
+async function catchListed<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+  try {
+    return await work(locked.lease);
+  } catch (error) {
+    if (!keepsWrites(error, locked.options) || locked.notFoundErrors?.has(error) === true) throw error;
+    locked.failure = { error };
+    return undefined as T;
+  }
+}
+
+/** Refuses an Observable or a generator, because its work begins when the caller reads it, after the release. */
+export function rejectLazyResult<T>(result: T, label: string): T {
+  if (typeof result === 'object' && types.isGeneratorObject(result)) {
+    throw new LockConfigurationError(
+      `${label} returned a generator, which would do its work after the lock is released. The method itself has run. ` +
+        'Read the generator inside the method, and return its values: return Array.fromAsync(generator). Or, without a ' +
+        'transaction, lock the route with DistributedLockInterceptor.of().',
+    );
+  }
+  // A mock that has every method also has those of an Observable. Its prototype doesn't.
+  if (!isObservable(result) || !isObservable(Object.getPrototypeOf(result))) return result;
+  throw new LockConfigurationError(
+    `${label} returned an Observable, to which its caller could subscribe only after the lock is released. The method ` +
+      'itself has run. Return a promise of the value: lastValueFrom(…). Without a transaction, a stream can be locked with ' +
+      'DistributedLockInterceptor.of() or LockService.observe().',
+  );
+}
+
+function lossWithResult(lost: unknown, result: unknown): unknown {
+  if (!(lost instanceof LockLostError)) return lost;
+  return new LockLostError(lost.reason, { key: lost.key, strategy: lost.strategy, cause: lost, result });
+}

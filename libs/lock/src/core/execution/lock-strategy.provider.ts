@@ -1,0 +1,216 @@
+import { Inject, Injectable } from '@nestjs/common';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { unbound } from '../../utils/provider-proxies.js';
+import { isOverlong, resourceOf } from '../../contracts/keys/lock-key.js';
+import {
+  DEFAULT_SHUTDOWN_TIMEOUT,
+  type LockStrategy,
+  type LockStrategyFactory,
+} from '../../contracts/lock-strategy.js';
+import { LockTransactions } from '../../contracts/lock-transactions.js';
+import { Logger } from '../../utils/logger.js';
+import { storedKey } from '../../contracts/keys/stored-key.js';
+import { isTableError } from '../../contracts/internal/table-errors.js';
+
+/** The name of the strategy that `forRoot({ strategy })` configures. */
+export const DEFAULT_STRATEGY = 'default';
+
+/** The injection token of the provider that the library asks. It is complete even if the application has provided only `nameFor`. */
+export const STRATEGY_PROVIDER = Symbol.for('nestjs-distributed-lock:strategy-provider');
+
+/** What the strategies of one application are built from. */
+export interface LockStrategyProviderOptions {
+  readonly factories: Readonly<Record<string, LockStrategyFactory>>;
+  /** Finds an instance of the application's by its injection token. */
+  readonly resolve: <T>(token: unknown) => T;
+  /** How long a shut-down waits for holders (milliseconds). */
+  readonly shutdownTimeout?: number;
+}
+
+/**
+ * Has the strategies of one application by name, and chooses one for each key. Each is built once, at its first use.
+ *
+ * Two strategies for one key do not exclude each other, so every call of a key must have the same one.
+ *
+ * To choose by your own rule, override {@link LockStrategyProvider.nameFor}, and put the subclass into `extraProviders` of `LockModule`.
+ */
+@Injectable()
+export class LockStrategyProvider {
+  private readonly options: LockStrategyProviderOptions;
+  private readonly built = new Map<string, LockStrategy>();
+  /** The names of strategies by the first segments that they claim, as written and as {@link storedStartOf} has them. */
+  private claims: ReadonlyMap<string, string> | undefined;
+  /** The errors of the strategies that have missed a table in the last {@link connect}, by name. */
+  private readonly withoutTable = new Map<string, unknown>();
+
+  /** Given another provider, it has the strategies of that one. So a subclass changes only the choice among them. */
+  constructor(options: LockStrategyProviderOptions | LockStrategies) {
+    this.options = 'factories' in options ? options : optionsToShare(options);
+  }
+
+  /** How long a shut-down waits for holders (milliseconds). */
+  get shutdownTimeout(): number {
+    return this.options.shutdownTimeout ?? DEFAULT_SHUTDOWN_TIMEOUT;
+  }
+
+  get names(): readonly string[] {
+    return Object.keys(this.options.factories);
+  }
+
+  /** @throws {LockConfigurationError} there is no strategy of that name. */
+  get(name: string): LockStrategy {
+    const existing = this.built.get(name);
+    if (existing !== undefined) return existing;
+    const strategy = this.build(name);
+    this.built.set(name, strategy);
+    return strategy;
+  }
+
+  /**
+   * The name of the strategy that locks a key. The strategy that the method names comes first, then the one whose
+   * `resources` have the key's first segment, then the default.
+   *
+   * An override must give the same answer on every server, and call `super.nameFor()` for other keys, or `resources` is bypassed.
+   * The checks at the start also call it with a first segment alone, a template, or an empty key.
+   */
+  nameFor(key: string, requested?: string): string {
+    return requested ?? this.claimantOf(key);
+  }
+
+  /**
+   * {@link nameFor} of all keys of a resource, for the checks at the start. Undefined if it depends on the whole key.
+   *
+   * @param mayGuess - whether to take what the application's own `nameFor` answers to a bare resource or a template
+   * @internal
+   */
+  nameForResource(resource: string, requested?: string, mayGuess = false): string | undefined {
+    const { prototype } = LockStrategyProvider;
+    if (unbound(this, 'nameFor') === prototype.nameFor) return this.nameFor(resource, requested);
+    if (requested === undefined && !mayGuess) return undefined;
+    try {
+      const name = this.nameFor(resource, requested);
+      return this.names.includes(name) ? name : undefined;
+    } catch {
+      // A provider that chooses per tenant may refuse a key without one.
+      return requested ?? this.claimantOf(resource);
+    }
+  }
+
+  /** Builds and connects all of them. If some have missed a table, the next call connects only those. */
+  async connect(): Promise<void> {
+    // Now, so that wrong `resources` fail the start, and not the first call.
+    this.claims ??= this.readClaims();
+    const { withoutTable } = this;
+    const names = withoutTable.size > 0 ? [...withoutTable.keys()] : this.names;
+    withoutTable.clear();
+    const connectOne = async (name: string): Promise<void> => {
+      try {
+        await this.get(name).connect?.();
+      } catch (error) {
+        // It must not hide the error of another strategy, which no migration mends.
+        if (!isTableError(error)) throw error;
+        withoutTable.set(name, error);
+      }
+    };
+    await Promise.all(names.map(connectOne));
+    if (withoutTable.size > 0) throw [...withoutTable.values()][0];
+  }
+
+  rejectWaiters(): void {
+    // The shut-down must go on, and close the strategies.
+    const log = (error: unknown): void => new Logger('DistributedLock').error(error);
+    for (const strategy of this.built.values()) {
+      try {
+        Promise.resolve(strategy.rejectWaiters?.()).catch(log);
+      } catch (error) {
+        log(error);
+      }
+    }
+  }
+
+  async close(): Promise<void> {
+    await settleAll([...this.built.values()].map(async (strategy) => strategy.close?.()));
+  }
+
+  private claimantOf(key: string): string {
+    this.claims ??= this.readClaims();
+    if (this.claims.size === 0) return DEFAULT_STRATEGY;
+    // All spellings of a key need one strategy, also if its first segment has a value.
+    return this.claims.get(resourceOf(key)) ?? this.claims.get(storedStartOf(key)) ?? DEFAULT_STRATEGY;
+  }
+
+  private readClaims(): ReadonlyMap<string, string> {
+    const claims = new Map<string, string>();
+    for (const name of this.names) {
+      for (const resource of this.get(name).resources ?? []) {
+        if (/[:*,<]/.test(resource)) throw noPattern(name, resource);
+        const other = claims.get(resource);
+        if (other !== undefined && other !== name) throw claimedTwice(resource, other, name);
+        claims.set(resource, name);
+        for (const key of [resource, `${resource}:1`]) claims.set(storedStartOf(key), name);
+      }
+    }
+    return claims;
+  }
+
+  private build(name: string): LockStrategy {
+    const { factories, resolve } = this.options;
+    const factory = Object.hasOwn(factories, name) ? factories[name] : undefined;
+    if (factory === undefined) throw this.unknown(name);
+    const strategy: Partial<LockStrategy> | undefined = factory({ strategy: name, get: resolve });
+    if (typeof strategy?.acquire === 'function') return strategy as LockStrategy;
+    throw new LockConfigurationError(
+      `The factory of the lock strategy "${name}" must return a LockStrategy, but returned ${typeof strategy}. ` +
+        (strategy instanceof LockTransactions
+          ? 'It makes transactions, so it belongs in transactions of LockModule.forRoot.'
+          : 'Perhaps it has to be called: redisLock({ … }) instead of redisLock.'),
+      { strategy: name },
+    );
+  }
+
+  private unknown(name: string): LockConfigurationError {
+    return new LockConfigurationError(
+      `There is no lock strategy "${name}". LockModule knows ${this.names.map((known) => `"${known}"`).join(', ')}: ` +
+        `use one of them, or add "${name}" to the strategies of LockModule.forRoot.`,
+      { strategy: name },
+    );
+  }
+}
+
+/** The strategies of one application. Not public: it is the injection token that stays when the application replaces the provider. */
+export class LockStrategies extends LockStrategyProvider {}
+
+// Nest passes the module's strategies to the provider, or to its subclass. A decorator would run before their class exists.
+Inject(LockStrategies)(LockStrategyProvider, undefined, 0);
+
+/** How the stored key begins. The colon in front tells it from a resource, and one at the end shows that more segments follow. */
+function storedStartOf(key: string): string {
+  const stored = isOverlong(key) ? key : storedKey(key);
+  return `:${stored.slice(0, resourceOf(stored).length + 1)}`;
+}
+
+function optionsToShare(other: LockStrategyProvider): LockStrategyProviderOptions {
+  const factories = Object.fromEntries(other.names.map((name) => [name, () => other.get(name)]));
+  return { factories, resolve: () => undefined as never, shutdownTimeout: other.shutdownTimeout };
+}
+
+/** Waits until all promises have settled, then rejects if one of them did. */
+async function settleAll(endings: readonly Promise<void>[]): Promise<void> {
+  const failed = (await Promise.allSettled(endings)).find((ending) => ending.status === 'rejected');
+  if (failed !== undefined) throw failed.reason;
+}
+
+function noPattern(strategy: string, resource: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategy "${strategy}" has the resource ${JSON.stringify(resource)}, but each entry of resources is one plain prefix. ` +
+      "Write the first segment of the keys, as in resources: ['stock'] for stock:42. If that moves keys to this " +
+      "strategy, stop all servers first, because old and new servers would not see each other's locks.",
+  );
+}
+
+function claimedTwice(resource: string, first: string, second: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategies "${first}" and "${second}" both claim the resource "${resource}" in their resources option. ` +
+      'Two strategies for one key do not exclude each other: leave it to one of them.',
+  );
+}

@@ -1,0 +1,448 @@
+import { withTimeout } from '../../utils/with-timeout.js';
+import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
+import { HELD_TOO_LONG, LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
+import type { LeaseTransaction, LockStrategy } from '../../contracts/lock-strategy.js';
+import { storedKey } from '../../contracts/keys/stored-key.js';
+import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
+import { activeFrame, runAt, runInside, type Frame } from '../call-tree/frames.js';
+import type { Hold } from '../call-tree/hold.js';
+import type { Lender } from '../call-tree/reentrancy.js';
+import { TimeLimit } from '../call-tree/time-limit.js';
+import { scopeAround } from '../call-tree/transaction-scope.js';
+import { Latch } from '../call-tree/wait-graph.js';
+import type { CallKey } from '../call/call-keys.js';
+import type { PoolWait } from '../call/holding-call.js';
+import type { CallTransactions, Coordinator, MethodHooks } from '../call/transaction-port.js';
+import type { MaskedLossWarning } from '../diagnostics/masked-loss-warning.js';
+import { Lease, type LeasedCall } from '../call/lease.js';
+import { removeListenersAfter } from './signal-cleanup.js';
+import { weakFollowerOf } from './weak-signal.js';
+
+/** How long a non-waiting call waits for a release that its strategy makes in the background. */
+const MAX_RELEASE_WAIT_MS = 250;
+
+/** What the calls of one application share. */
+export interface LockedCallParts {
+  readonly coordinator: Coordinator;
+  readonly followUps: FollowUps;
+  readonly hiddenLosses: MaskedLossWarning;
+}
+
+/**
+ * The life of one call. `Lease` is what its method sees of it.
+ *
+ *     taking ──► holding ──► releasing: it commits and leaves its holds. The last borrower of a lock releases that.
+ *
+ * A call is **done** when its work has ended, or when its caller has released it. Its locks may last longer. Like every node of the
+ * tree, it is **over** when code that it has started no longer runs inside it.
+ *
+ * - A call commits its own transaction before it releases its locks: the next holder must read what was written.
+ * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In another order, parallel
+ *   calls deadlock.
+ * - A lost lock ends the call's transaction at once, whether or not the method returns, unless the commit is under way.
+ *
+ * Read `add`, `hold`, `run`, `finish` and `release`, in this order.
+ */
+export class LockedCall implements Lender, LeasedCall {
+  readonly kind = 'call';
+  /** The frame of its caller. Cleared when it is done, for the garbage collector. */
+  outer: Frame | undefined = activeFrame();
+  readonly holds: Hold[] = [];
+  placeInPool: object | undefined;
+  poolWait: PoolWait | undefined;
+  activeAt: number | undefined;
+  runningSteps: number | undefined;
+  /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
+  transactionHolds: readonly Hold[] = NO_HOLDS;
+  /** Its holds by key. Undefined with one key, which needs no map. */
+  private readonly holdsByKey: Map<string, Hold> | undefined;
+  private ownLease: Lease | undefined;
+  private ownTransactions: CallTransactions | undefined;
+  private state: 'taking' | 'holding' | 'releasing' = 'taking';
+  /** How its work, or its commit, has ended. Only {@link runAndRecordOutcome} sets `succeeded`, without which a lock's transaction is rolled back. */
+  private result: 'none' | 'succeeded' | 'failed' = 'none';
+  /** Whether one of its locks is a transaction that the release ends. */
+  private endsTransaction = false;
+  /** Number of calls of {@link runAndRecordOutcome} whose work has not ended, as with an un-awaited `lease.run()`. */
+  private running = 0;
+  /** Number of running writes that keep its locks, such as an un-awaited `manager.save()`: see {@link beginWrite}. */
+  private writes = 0;
+  /** Releases the locks. Set while the call is done, and only those writes keep them. */
+  private afterWrites: (() => void) | undefined;
+  /** Its `holdAtMost`. */
+  private timeLimit: TimeLimit | undefined;
+  private combinedSignal: AbortSignal | undefined;
+  private follower: AbortController | undefined;
+  private removingListeners: Promise<void> | undefined;
+  private releasing: Promise<void> | undefined;
+  /** True once its work has ended, or its caller has released it. Its locks may still be held. */
+  isDone = false;
+  args: readonly unknown[] | undefined;
+  heldSince = Infinity;
+  deferredError: Error | undefined;
+  notFoundErrors: Set<unknown> | undefined;
+  failure: { readonly error: unknown } | undefined;
+  private whenDone: Latch<void> | undefined;
+  /** Whether its method runs. Never true for `acquire()` and `lead()`. */
+  isInMethod = false;
+  /** Set once a listener waits for the end of its method: see `listener-delay.ts`. */
+  methodEnd: Latch<void> | undefined;
+  commitsWithSender = false;
+
+  /**
+   * @param keys - as the caller has typed them
+   * @param keysToTake - as the store sees them, in the order in which they are taken
+   */
+  constructor(
+    readonly label: string,
+    readonly template: string | undefined,
+    readonly keys: readonly string[],
+    readonly keysToTake: readonly CallKey[],
+    readonly options: ResolvedLockOptions,
+    readonly isReleasedByCaller: boolean,
+    private readonly app: LockedCallParts,
+  ) {
+    this.holdsByKey = keysToTake.length > 1 ? new Map() : undefined;
+  }
+
+  get lease(): Lease {
+    return (this.ownLease ??= new Lease(this));
+  }
+
+  /** Made on demand, because most calls have no transaction. */
+  get transactions(): CallTransactions {
+    return (this.ownTransactions ??= this.app.coordinator.transactionsOf(this));
+  }
+
+  get followUps(): FollowUps {
+    return this.app.followUps;
+  }
+
+  get key(): string {
+    return this.keys[0] ?? '';
+  }
+
+  get isHolding(): boolean {
+    return this.state === 'holding' && !this.holds.some(isEnded);
+  }
+
+  /** A call that has lost its lock is never over, because code that it started must still learn of the loss. */
+  get isOver(): boolean {
+    return this.state === 'releasing' && this.isDone && this.afterWrites === undefined && !this.isLost;
+  }
+
+  get hasFailed(): boolean {
+    return this.result === 'failed';
+  }
+
+  get isLost(): boolean {
+    return this.holds.some(isLost);
+  }
+
+  get signal(): AbortSignal {
+    // Read each time: this is how a strategy notices that a lease is over, though its timer is late.
+    const { holds } = this;
+    const signals = holds.length === 1 ? holds[0].signals : holds.flatMap((hold) => hold.signals);
+    return (this.combinedSignal ??= signals.length === 1 ? signals[0] : AbortSignal.any([...signals]));
+  }
+
+  /** {@link signal} for the application, whose listeners don't outlast the locks. */
+  get signalOfLease(): AbortSignal {
+    const { signal, holds } = this;
+    if (holds.length === 1 && signal === holds[0].granted.lease.signal) return signal;
+    if (this.follower === undefined && holds.some(isBorrowed)) {
+      this.removingListeners ??= this.done().then(() => removeListenersAfter(holds, signal));
+      return signal;
+    }
+    this.follower ??= weakFollowerOf(signal);
+    // An earlier listener may read it before the follower has heard of the loss.
+    if (signal.aborted) this.follower.abort(signal.reason);
+    return this.follower.signal;
+  }
+
+  done(): Promise<unknown> {
+    return this.isDone ? Promise.resolve() : (this.whenDone ??= new Latch()).promise;
+  }
+
+  async succeeded(): Promise<boolean> {
+    await this.done();
+    await this.releasing?.catch(() => (this.result = 'failed'));
+    await Promise.all(this.holds.map((hold) => hold.ended()));
+    return this.result !== 'failed';
+  }
+
+  lendable(strategy: LockStrategy, key: string): Hold | undefined {
+    // The `afterInsert` subscriber of an un-awaited `save()` may want the key that this write keeps.
+    if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
+    const hold = this.holdFor(key);
+    return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
+  }
+
+  /** A key that names a row is taken as it was typed. */
+  holdOf(typed: string): Hold | undefined {
+    return this.holdFor(typed) ?? this.holdFor(storedKey(typed, this.options));
+  }
+
+  private holdFor(key: string): Hold | undefined {
+    const hold = this.holdsByKey === undefined ? this.holds[0] : this.holdsByKey.get(key);
+    return hold?.granted.key === key ? hold : undefined;
+  }
+
+  /** Adds a key that it has got. The key was taken inside its {@link transactionHolds}. */
+  add(hold: Hold): void {
+    const { key, strategy, lease } = hold.granted;
+    const { transaction } = lease;
+    this.holds.push(hold);
+    this.holdsByKey?.set(key, hold);
+    if (transaction === undefined) return;
+    const last = this.transactionHolds.findLast(({ granted }) => granted.strategy === strategy)?.granted.lease
+      .transaction;
+    if (last !== undefined && hold.lender === undefined && transaction.isForeign === true)
+      firstInTransaction.set(transaction, firstOf(last));
+    if (last === undefined || firstOf(last) !== firstOf(transaction))
+      this.transactionHolds = [...this.transactionHolds, hold];
+  }
+
+  /** Called when it has all its keys. */
+  markAcquired(): void {
+    this.state = 'holding';
+    this.heldSince = performance.now();
+    const { holdAtMost } = this.options;
+    if (holdAtMost !== undefined && this.holds.length > 0) this.limitTime(holdAtMost);
+    for (const hold of this.holds) hold.use();
+    this.endsTransaction = this.holds.some(ownsTransaction);
+    if (!this.needsTurns) this.timeLimit?.start();
+  }
+
+  /** Whether it has borrowed a key, and must still wait for the other borrowers. */
+  get needsTurns(): boolean {
+    return this.holds.some(needsTurn);
+  }
+
+  async takeTurns(): Promise<void> {
+    for (const hold of this.holds) await hold.takeTurn();
+    const noting = this.transactions.noteTurns();
+    if (noting !== undefined) await noting;
+    this.timeLimit?.start();
+  }
+
+  /** Resolves when the waiting listeners have made their calls, so that its commit and release wait for those. */
+  endMethod(): Promise<void> | undefined {
+    this.isInMethod = false;
+    this.methodEnd?.set();
+    return this.methodEnd?.promise;
+  }
+
+  beginWrite(): () => void {
+    this.writes += 1;
+    return () => {
+      this.writes -= 1;
+      if (this.writes === 0) this.afterWrites?.();
+    };
+  }
+
+  /** Undefined unless one of its locks is a transaction. */
+  get hooks(): MethodHooks | undefined {
+    return this.transactionHolds.length > 0 ? this.transactions.hooks : undefined;
+  }
+
+  /** Runs work inside the call, and inside the transactions that its locks are. */
+  run<T>(work: () => Promise<T>): Promise<T> {
+    const refusal = this.refusal();
+    if (refusal !== undefined) return Promise.reject(refusal);
+    return this.endsTransaction || this.isReleasedByCaller
+      ? this.runAndRecordOutcome(work)
+      : this.runInLockTransactions(work);
+  }
+
+  /** Notes how the work ended, because that decides between commit and rollback. */
+  private async runAndRecordOutcome<T>(work: () => Promise<T>): Promise<T> {
+    const run = this.endsTransaction ? undefined : { hasFailed: false, hasEnded: false };
+    this.running += 1;
+    try {
+      const result = await this.runInLockTransactions(work, run);
+      const settling = this.isReleasedByCaller ? undefined : this.transactions.settle();
+      if (settling !== undefined) await settling;
+      // The lease may have ended meanwhile, or other work may have failed.
+      const refusal = this.endsTransaction ? this.refusal() : undefined;
+      if (refusal !== undefined) throw refusal;
+      this.result = 'succeeded';
+      return result;
+    } catch (error) {
+      this.result = 'failed';
+      if (run !== undefined) run.hasFailed = true;
+      throw this.explain(error, this.isReleasedByCaller && this.isLost);
+    } finally {
+      this.running -= 1;
+      if (run !== undefined) run.hasEnded = true;
+    }
+  }
+
+  /** Enters each transaction once, not once per key, because thousands of keys would overflow the stack. */
+  private runInLockTransactions<T>(work: () => Promise<T>, run?: Frame['run']): Promise<T> {
+    let joined = work;
+    for (const hold of this.transactionHolds.length <= 1
+      ? this.transactionHolds
+      : this.transactionHolds.toReversed()) {
+      const inner = joined;
+      const { transaction } = hold.granted.lease;
+      if (transaction !== undefined)
+        joined = () => transaction.run(() => this.transactions.runInLock(hold, inner));
+    }
+    return run === undefined
+      ? runInside(this, joined)
+      : runAt({ outer: activeFrame(), node: this, run }, joined);
+  }
+
+  /**
+   * The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain.
+   *
+   * @param isAfterLoss - whether the work has failed after the loss of a lock. That loss is logged unless the error tells it.
+   */
+  explain(error: unknown, isAfterLoss = false): unknown {
+    const explained = this.transactions.explain(error);
+    if (isAfterLoss) this.app.hiddenLosses.note(this, this.signal.reason, explained);
+    return explained;
+  }
+
+  assertHeld(): void {
+    const loss =
+      this.holds.length === 0
+        ? this.notOwned(
+            "runs without its lock, because the store can't be reached and whenUnavailable is 'run'",
+          )
+        : this.loss();
+    if (loss !== undefined) throw loss;
+  }
+
+  /**
+   * The work has ended, so this releases the locks. It doesn't wait for a strategy that releases in the background, which saves a round
+   * trip. A non-waiting call does wait, because its client's next request could find the lock busy on another server.
+   */
+  finish(hasSucceeded: boolean): Promise<void> {
+    if (!hasSucceeded) this.result = 'failed';
+    const released = this.release();
+    this.becomeDone();
+    if (this.endsTransaction || !this.holds.every(releasesInBackground)) return released;
+    return this.options.waitTime === 0 ? withTimeout(MAX_RELEASE_WAIT_MS, released) : Promise.resolve();
+  }
+
+  /** Rejects only if the lock is a transaction whose work succeeded: it could not be committed, or a subscriber threw after the commit. */
+  release(): Promise<void> {
+    this.state = 'releasing';
+    if (this.isReleasedByCaller) this.becomeDone();
+    return (this.releasing ??= this.endsTransaction
+      ? this.commitAndRelease().catch((error: unknown) => Promise.reject(this.explain(error)))
+      : this.leaveAfterWrites());
+  }
+
+  /**
+   * A call without a transaction returns without waiting for un-awaited work. If a write, `query()` or `transaction()` of TypeORM still
+   * runs, the locks stay held for up to one `ttl`, so that the next holder reads that write. The library can't see the writes of other
+   * clients.
+   */
+  private leaveAfterWrites(): Promise<void> {
+    if (this.writes === 0) return this.leaveHolds();
+    const leave = (): void => {
+      clearTimeout(timer);
+      this.afterWrites = undefined;
+      void this.leaveHolds();
+    };
+    const timer = setTimeout(leave, this.options.ttl);
+    this.afterWrites = leave;
+    return Promise.resolve();
+  }
+
+  private becomeDone(): void {
+    this.isDone = true;
+    this.outer = this.placeInPool = this.args = undefined;
+    this.whenDone?.set();
+  }
+
+  private leaveHolds(): Promise<void> {
+    const { holds, timeLimit } = this;
+    // The limit also holds for un-awaited calls that borrow a lock.
+    if (timeLimit !== undefined)
+      void Promise.all(holds.map((hold) => hold.ended())).then(() => timeLimit.stop());
+    const only = holds.length === 1 ? holds[0] : undefined;
+    if (only !== undefined) return only.leave();
+    return Promise.all(holds.toReversed().map((hold) => hold.leave())).then(() => undefined);
+  }
+
+  private async commitAndRelease(): Promise<void> {
+    this.timeLimit?.stop();
+    const own = this.holds.filter(ownsTransaction).reverse();
+    try {
+      if (this.result !== 'succeeded') return;
+      if (this.isLost) throw this.signal.reason;
+      if (this.running > 0) throw this.notOwned('was released while work inside it still ran');
+      await this.transactions.commit(own);
+    } catch (error) {
+      this.result = 'failed';
+      throw error;
+    } finally {
+      for (const hold of own) await hold.end();
+      const ending = this.transactions.end();
+      if (ending !== undefined) await ending;
+      await this.leaveHolds();
+    }
+  }
+
+  private limitTime(holdAtMost: number): void {
+    const makeReason = (): Error => {
+      const reason = new LockLostError(`${HELD_TOO_LONG}, which is ${holdAtMost} ms`, {
+        key: this.key,
+        strategy: this.holds[0]?.granted.strategyName,
+      });
+      // The stack of a timer doesn't show which method took too long.
+      reason.stack = `${String(reason)}\n    at ${this.label} (<anonymous>)`;
+      return reason;
+    };
+    const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
+      for (const hold of this.holds) {
+        // A transaction around the call would keep the lock for as long as the method hangs.
+        const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
+        const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
+        if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)
+          around.transaction.fail(reason);
+        void hold.end();
+      }
+    });
+    this.timeLimit = limit;
+    for (const hold of this.holds) hold.timeLimits = [...hold.timeLimits, limit];
+  }
+
+  /** Why no work can run inside this call, or be committed. */
+  private refusal(): Error | undefined {
+    if (this.endsTransaction && this.result === 'failed') {
+      return this.notOwned('is to be rolled back, because work inside it failed');
+    }
+    return this.holds.length === 0 ? undefined : this.loss();
+  }
+
+  private loss(): Error | undefined {
+    if (this.isLost) return this.ownTransactions?.failure ?? (this.signal.reason as Error);
+    return this.isHolding ? undefined : this.notOwned('was released');
+  }
+
+  private notOwned(why: string): LockNotOwnedError {
+    const { key } = this;
+    return new LockNotOwnedError(`The lease of "${key}" ${why}. Take the lock again before you go on.`, {
+      key,
+    });
+  }
+}
+
+/** Maps the `transaction` of a lease to that of the call's first lease in the same database transaction. */
+const firstInTransaction = new WeakMap<LeaseTransaction, LeaseTransaction>();
+const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>
+  firstInTransaction.get(transaction) ?? transaction;
+
+const NO_HOLDS: readonly Hold[] = [];
+
+const isEnded = (hold: Hold): boolean => hold.isEnded;
+const isBorrowed = (hold: Hold): boolean => hold.lender !== undefined;
+const isLost = (hold: Hold): boolean => hold.isLost;
+const ownsTransaction = (hold: Hold): boolean => hold.ownsTransaction;
+const needsTurn = (hold: Hold): boolean => hold.needsTurn;
+const releasesInBackground = ({ granted }: Hold): boolean => granted.lease.releasesInBackground === true;

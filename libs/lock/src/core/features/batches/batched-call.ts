@@ -1,0 +1,121 @@
+import { AsyncResource } from 'node:async_hooks';
+import { LockError, LockLostError } from '../../../contracts/lock-error.js';
+import type { Hold } from '../../call-tree/hold.js';
+import type { BatchPart } from '../../call/call-spec.js';
+import type { LockReporter } from '../../diagnostics/lock-reporter.js';
+import type { BatchCandidate } from './batch-queue.js';
+
+/** One call of a method with `batch`, from its arrival to its part of the results. Its events come in its own async context. */
+export class BatchedCall extends AsyncResource implements BatchCandidate {
+  readonly since = performance.now();
+  /** Gets its part of the results, once it is in a run. */
+  part: (() => Promise<unknown[]>) | undefined;
+  /** Whether its last wait has ended without the lock. */
+  isRefused = false;
+  private resolve: (() => void) | undefined;
+  private reject: ((error: unknown) => void) | undefined;
+  private onAbort: (() => void) | undefined;
+
+  /** @param reports - one per key, in the order in which they are taken */
+  constructor(
+    readonly batch: BatchPart,
+    private readonly reports: readonly LockReporter[],
+    private readonly signal: AbortSignal | undefined,
+  ) {
+    super('DistributedLock');
+  }
+
+  get items(): readonly unknown[] {
+    return this.batch.items;
+  }
+
+  /** Resolves when its run has the lock. `leave` takes it out of its queue when its signal aborts. */
+  wait(leave: () => void): Promise<void> {
+    return new Promise((resolve, reject) => {
+      const { signal } = this;
+      this.isRefused = false;
+      this.resolve = resolve;
+      this.reject = reject;
+      if (signal === undefined) return;
+      this.onAbort = () => {
+        leave();
+        this.refused(signal.reason);
+      };
+      if (signal.aborted) this.onAbort();
+      else signal.addEventListener('abort', this.onAbort);
+    });
+  }
+
+  /** It has left its queue, so its signal means nothing any more. */
+  stopListening(): void {
+    if (this.onAbort !== undefined) this.signal?.removeEventListener('abort', this.onAbort);
+  }
+
+  /** With a {@link part}, it runs without the lock. */
+  refused(error: unknown): void {
+    const { reports } = this;
+    const key = error instanceof LockError ? error.key : undefined;
+    const failed = reports.find(({ event }) => event.key === key) ?? reports[0];
+    this.isRefused = true;
+    this.stopListening();
+    this.runInAsyncScope(() => {
+      for (const report of reports)
+        report.refused(report === failed ? error : undefined, this.part !== undefined);
+    });
+    this.reject?.(error);
+  }
+
+  taken(holds: readonly Hold[]): void {
+    this.runInAsyncScope(() => {
+      for (const [index, hold] of holds.entries()) this.reports[index]?.taken(hold);
+      for (const report of this.reports) report.listen();
+    });
+    this.resolve?.();
+  }
+
+  ended(index: number, failure: { readonly error: unknown } | undefined): void {
+    this.runInAsyncScope(() => this.reports[index]?.ended(failure));
+  }
+}
+
+/** The one run of the method for several calls. */
+export class SharedRun {
+  private readonly outcome = Promise.withResolvers<readonly unknown[]>();
+  private results: readonly unknown[] | undefined;
+
+  constructor(private readonly calls: readonly BatchedCall[]) {
+    // It may fail before a call asks for its part.
+    this.outcome.promise.catch(() => undefined);
+    let count = 0;
+    for (const call of calls) {
+      call.stopListening();
+      const [from, to] = [count, (count += call.items.length)];
+      call.part = () =>
+        this.outcome.promise.then(
+          (results) => results.slice(from, to),
+          (error: unknown) => Promise.reject(this.errorOfPart(error, from, to)),
+        );
+    }
+  }
+
+  /** @param inside - runs the method in its lock and transaction */
+  start(inside: (method: () => Promise<readonly unknown[]>) => Promise<readonly unknown[]>): void {
+    const { calls } = this;
+    const { method, self, others } = (calls.at(0) as BatchedCall).batch;
+    const items = calls.flatMap((call) => call.items);
+    const run = async (): Promise<readonly unknown[]> => {
+      for (const { batch } of calls) batch.onBegin?.();
+      return (this.results = await method.run(self, others, items));
+    };
+    this.outcome.resolve(inside(run));
+  }
+
+  /** A `LockLostError` carries a result. That of a nested call may be about the items of all callers, so it is left out. */
+  private errorOfPart(error: unknown, from: number, to: number): unknown {
+    if (!(error instanceof LockLostError) || error.result === undefined || this.calls.length === 1)
+      return error;
+    const { reason, key, strategy, cause } = error;
+    const result = error.result === this.results ? this.results.slice(from, to) : undefined;
+    return new LockLostError(reason, { key, strategy, cause, result });
+  }
+}

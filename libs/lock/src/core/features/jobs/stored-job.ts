@@ -1,0 +1,112 @@
+/**
+ * The record of a job with `oncePerTick`, as the store has it. This file, `job-events.ts` and `job-status.ts` decide by values only.
+ *
+ *     nest/schedules/job-recorder.ts   makes the events of one job in one process
+ *       record-writer.ts               sends them in the background, until the store has them
+ *         job-records.ts               reads and swaps the texts of a `JobStore`, also for `LockService.jobs()`
+ *           job-events.ts              what a record becomes after an event
+ *           job-status.ts              what a record means
+ *
+ * - **A key has one text**, with one entry per job. A job is known by its schedule, or else by its method. So it keeps its record
+ *   when one of them changes, and an hourly and a daily job can share a key.
+ * - **Events may come late, twice and in any order.** So runs are ordered by their ticks, and `due` only moves forward.
+ * - **Only a tick that was served moves `due`.** A server that starts leaves it, so a missed tick stays visible.
+ * - **A run shows that it is alive** by writing again within its `ttl`. Its lock can't tell, because `holdAtLeast` outlives a crash.
+ * - **The record never grants a run.** The claim of the tick does that.
+ *
+ * Times are milliseconds since 1970, by the clock of the server that wrote them.
+ */
+import type { JobRun } from '../../../contracts/job-record.js';
+import type { Due } from './tick.js';
+
+export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> {
+  readonly id: string;
+  readonly tick: number;
+  readonly startedAt: number;
+  readonly endedAt?: number;
+  /** The next tick after the run's last sign of life. Null if there is none, and absent for a tick of `fireTick`. */
+  readonly next?: Due | null;
+  /** While it is running: when it counts as interrupted, by the store's clock. */
+  readonly aliveUntil?: number;
+  /** From when on the run makes its job overdue. Absent with `holdAtMost` or without a next tick, and optional in the stored format. */
+  readonly overdueAt?: number;
+}
+
+/** How a server knows a job. */
+export interface JobName {
+  readonly label: string;
+  readonly strategy: string;
+  readonly schedule: string;
+}
+
+export interface StoredJob extends JobName {
+  /** Since when it has this schedule. */
+  readonly since: number;
+  /** The first tick that no run has served, apart from the `next` of its runs. Null if there is none. */
+  readonly due: Due | null;
+  /** No tick up to this time is caught up. */
+  readonly usedUntil: number;
+  /** The newest run that has ended, and the living ones, in the order of their ticks. */
+  readonly runs: readonly StoredRun[];
+  readonly lastSuccess?: StoredRun;
+  readonly stoppedAt?: number;
+  /** Whether it counts as stopped because a process has started with the job disabled. */
+  readonly isDisabled?: boolean;
+  /** Whether other processes have gone on to run it even so, as batch servers beside web servers do. Disabling then says nothing. */
+  readonly isMixed?: boolean;
+  /** By how much the store's clock was ahead of the last writer's. */
+  readonly skew: number;
+  readonly keepUntil: number;
+}
+
+/** The present, by the clocks of this process and of the store. */
+export interface Clocks {
+  readonly own: number;
+  readonly store: number;
+}
+
+export function isAlive({ outcome, aliveUntil = 0 }: StoredRun, now: Clocks): boolean {
+  return outcome === 'running' && aliveUntil > now.store;
+}
+
+/** Null is later than every tick. */
+export function later(one: Due | null, other: Due | null | undefined): Due | null {
+  if (other === undefined) return one;
+  return one === null || other === null ? null : other.at > one.at ? other : one;
+}
+
+/** The first tick that no run has served. Null if there is none. */
+export function dueOf({ due, runs }: Pick<StoredJob, 'due' | 'runs'>): Due | null {
+  return runs.reduce((latest, { next }) => later(latest, next), due);
+}
+
+/** Whether a value from the store is a record. Fields that a later release has added don't matter. */
+export function isStoredJob(value: unknown): value is StoredJob {
+  const job = Object(value) as StoredJob;
+  return (
+    [job.label, job.strategy, job.schedule].every((text) => typeof text === 'string') &&
+    [job.since, job.usedUntil, job.skew, job.keepUntil, job.stoppedAt ?? 0].every(isTime) &&
+    isDue(job.due) &&
+    Array.isArray(job.runs) &&
+    job.runs.every(isRun) &&
+    (job.lastSuccess === undefined || isRun(job.lastSuccess))
+  );
+}
+
+function isRun(value: unknown): boolean {
+  const run = Object(value) as StoredRun;
+  return (
+    [run.id, run.outcome, run.server?.host].every((text) => typeof text === 'string') &&
+    [run.tick, run.startedAt, run.endedAt ?? 0].every(isTime) &&
+    (run.error === undefined || typeof run.error?.class === 'string') &&
+    isDue(run.next ?? null)
+  );
+}
+
+function isDue(due: Due | null): boolean {
+  return due === null || [due?.at, due?.tick?.at, due?.tick?.until].every(isTime);
+}
+
+function isTime(time: unknown): boolean {
+  return typeof time === 'number' && !Number.isNaN(new Date(time).getTime());
+}

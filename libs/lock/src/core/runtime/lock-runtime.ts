@@ -1,0 +1,136 @@
+import type { LockDefaults, ResolvedLockOptions } from '../../contracts/options/lock-options.js';
+import type { StrategyLease } from '../../contracts/lock-strategy.js';
+import { OBSERVE, type Observer } from '../../contracts/internal/running-locks.js';
+import { FollowUps } from '../call-tree/after-commit-follow-ups.js';
+import { activeFrame, nodesOf, type TreeNode } from '../call-tree/frames.js';
+import { isManualNode, manualNodesAround } from '../call-tree/manual-transactions.js';
+import { Batches } from '../features/batches/batches.js';
+import { typedKeys } from '../call/call-keys.js';
+import { ServiceOptionChecks } from './service-option-checks.js';
+import { dataSourceOf } from '../call/transaction-port.js';
+import { EventWaits } from '../features/events/event-waits.js';
+import type { SendRequest, WaitPolicy } from '../execution/lock-acquirer.js';
+import type { KeyRequest, CallSpec } from '../call/call-spec.js';
+import { LockExecutor, type LockExecutorParts } from '../execution/lock-executor.js';
+import type { LockedCall } from '../execution/locked-call.js';
+import { LockTracker } from '../diagnostics/lock-tracker.js';
+import { afterSender } from '../features/events/listener-delay.js';
+import { Shutdown } from './shutdown.js';
+
+/** What a {@link LockRuntime} works with. */
+export type LockRuntimeParts = Omit<LockExecutorParts, 'calls' | 'followUps' | 'policy'>;
+
+/**
+ * Builds the parts that run the locked calls of one application, and connects the features to the main path:
+ *
+ *     a call ─► EventWaits ─────► Batches ──────► LockExecutor ─► LockAcquirer ─► WaitPolicy ─► the strategy
+ *               only for an       only with
+ *               event handler     `batch`
+ *
+ * The executor and the acquirer are the main path. They import no feature, so they can be read first. A feature either wraps the
+ * executor, which `run` decides, or changes how a call waits, through `delay` and `request` of {@link WaitPolicy}.
+ */
+export class LockRuntime implements WaitPolicy {
+  readonly defaults: LockDefaults | undefined;
+  /** What the calls of this process wait for, hold, and did lately. */
+  readonly calls = new LockTracker();
+  /** The unfinished work of `afterCommit()` in the calls of this application. */
+  readonly followUps = new FollowUps();
+  readonly executor: LockExecutor;
+  readonly shutdown: Shutdown;
+  readonly optionChecks: ServiceOptionChecks;
+  private readonly eventWaits: EventWaits;
+  private readonly batches: Batches;
+
+  constructor(private readonly app: LockRuntimeParts) {
+    const { calls, followUps } = this;
+    const { strategies, events, defaults, coordinator, instrumentation } = app;
+    this.defaults = defaults;
+    this.executor = new LockExecutor({ ...app, calls, followUps, policy: this });
+    this.eventWaits = new EventWaits(strategies, defaults);
+    this.batches = new Batches({ executor: this.executor, events, instrumentation });
+    this.shutdown = new Shutdown(calls, strategies, this.eventWaits, followUps);
+    this.optionChecks = new ServiceOptionChecks(defaults, this.executor.isTransactional, coordinator);
+    const observer: Observer | undefined = instrumentation;
+    observer?.[OBSERVE]?.(calls);
+  }
+
+  /** Runs one call of a locked method. It is a bound function, so that `LockHost` can call it past a proxy of this provider. */
+  readonly run = <T>(call: CallSpec, work: () => Promise<T>): Promise<T> =>
+    call.eventSource === undefined ? this.runOnce(call, work) : this.runEvent(call, work);
+
+  /**
+   * Makes one attempt at a call. A call with `batch` joins a batch only if it {@link isOutermost}, and otherwise runs its `work`
+   * alone. This method is not async, because that would cost each waiting call several promises.
+   */
+  private runOnce<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
+    const { executor } = this;
+    if (call.batch === undefined) return executor.run(call, work);
+    const refusal = executor.loadShedder.refusalOf(call);
+    if (refusal !== undefined) return Promise.reject(refusal);
+    const options = executor.optionsOf(call);
+    if (!this.isOutermost(call, options)) return executor.run(call, work);
+    return this.batches.run(call, call.batch, options) as Promise<T>;
+  }
+
+  /** An emitter doesn't send a rejected event again, so `EventWaits` may make several attempts at the handler's call. */
+  private async runEvent<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
+    const options = this.executor.optionsOf(call);
+    // Refuses bad keys before the wait chooses a strategy by the first one.
+    typedKeys(call);
+    return this.eventWaits.run(call, {
+      // A manual transaction keeps its connection, also if it has no locks.
+      isOutermost: () =>
+        this.isOutermost(call, options) &&
+        !manualNodesAround(activeFrame()).some(({ isCertain }) => isCertain),
+      attempt: (attempt, onBegin) => {
+        const begin = (): Promise<T> => {
+          onBegin();
+          return work();
+        };
+        const { batch } = attempt;
+        if (batch === undefined) return this.runOnce(attempt, begin);
+        const beginBatch = (): void => {
+          onBegin();
+          batch.onBegin?.();
+        };
+        return this.runOnce({ ...attempt, batch: { ...batch, onBegin: beginBatch } }, begin);
+      },
+    });
+  }
+
+  /** Whether a call is inside no lock and no transaction. The mark of a manual transaction counts only once that has a lock. */
+  private isOutermost(call: CallSpec, options: ResolvedLockOptions): boolean {
+    const { coordinator } = this.app;
+    const isInside = (node: TreeNode): boolean =>
+      isManualNode(node) ? node.transaction.hasLocks : node.kind !== 'request';
+    if (nodesOf(activeFrame()).some(isInside)) return false;
+    return !(
+      coordinator.isGivenTransaction(call) ||
+      coordinator.isActive() ||
+      coordinator.isActive(dataSourceOf(options))
+    );
+  }
+
+  /** If a locked method emits an event whose listener needs the same key, the listener waits until that method has ended. */
+  delay(call: LockedCall): Promise<unknown> | undefined {
+    const { strategies, coordinator } = this.app;
+    const { strategy } = call.options;
+    return afterSender(call, (key) => strategies.get(strategies.nameFor(key, strategy)), coordinator);
+  }
+
+  /**
+   * An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the shutdown has begun. A scheduled
+   * job that has claimed its tick may ask again after a rejection, because no other server will run that tick.
+   */
+  request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease> {
+    if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, send);
+    const asking = this.shutdown.signal.aborted ? this.shutdown.askLate(facts, send) : send(facts.request);
+    const { asksAgain } = facts.call;
+    if (asksAgain === undefined) return asking;
+    return asking.catch(async (refusal: unknown) => {
+      if (await asksAgain(refusal)) return this.request(facts, send);
+      throw refusal;
+    });
+  }
+}

@@ -1,0 +1,260 @@
+/**
+ * The end of an application. Locks work until Nest has closed the servers and workers, so that requests and jobs can finish.
+ * Nest's hooks move the shut-down through its phases, and `takeSteps` lists what happens in each phase.
+ *
+ *     Nest                              phase       the library
+ *     before all onModuleDestroy        retiring    begins no tick of a job and no leadership
+ *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
+ *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
+ *     closes servers and consumers                  lets events wait; in-process events get only a second while a consumer is open
+ *     before all onApplicationShutdown  events      lets events, late calls and follow-ups finish, while the databases are open
+ *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
+ *
+ * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun.
+ * An **event** is a call of an event handler. The emitter doesn't send a refused event again, so the shut-down lets events wait
+ * for half of `shutdownTimeout`. A **follow-up** is the work of an `afterCommit()`.
+ *
+ * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
+ * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
+ * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
+ * only the time that events and late calls have left over.
+ */
+import { setMaxListeners } from 'node:events';
+import { setTimeout as timer } from 'node:timers/promises';
+import { withTimeout } from '../../utils/with-timeout.js';
+import {
+  LockBusyError,
+  LockShutdownError,
+  LockUnavailableError,
+  shutdownError,
+} from '../../contracts/lock-error.js';
+import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
+import { LAST_WAIT_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
+import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
+import { currentFrame, heldKeys } from '../call-tree/frames.js';
+import type { EventWaits } from '../features/events/event-waits.js';
+import type { KeyRequest } from '../call/call-spec.js';
+import type { CallList, TrackedLock, LockTracker } from '../diagnostics/lock-tracker.js';
+import { abandonFollowUps, warnOfHolders, warnOfWaiters } from './shutdown-log.js';
+
+const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
+type Phase = (typeof PHASES)[number];
+
+/** Without a running request, Nest closes its consumers within this time. */
+const CONSUMERS_CLOSE_MS = 250;
+
+const MAX_FOLLOW_UP_WAIT_MS = 3_000;
+
+const POLL_INTERVAL_MS = 20;
+
+/** Read once, because the fake timers of `node:test` and Sinon replace the module's export. */
+const realTimer = timer;
+
+/** Also ends when a test advances its fake timers. */
+const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(ms)]);
+
+/** What a Nest application adds to the shut-down. `createLocks` has none of these parts. */
+interface ApplicationParts {
+  readonly jobs?: {
+    /** Claims no more ticks. Resolves when the jobs of the claimed ticks have been called. */
+    endClaims(): Promise<void>;
+    /** Writes the records of jobs, for a second at most. */
+    flush(): Promise<void>;
+    /** Like `flush`, and records the remaining runs as interrupted. */
+    close(): Promise<void>;
+  };
+  readonly transactions?: { close(): Promise<void> };
+  readonly consumers?: { readonly isAnyOpen: boolean };
+}
+
+export class Shutdown {
+  application: ApplicationParts = {};
+  private phase: Phase = 'running';
+  private readonly steps = this.takeSteps();
+  /** Settles when the steps of the present phase are over. */
+  private progress: Promise<unknown> | undefined;
+  /** For how many milliseconds the steps have waited so far. */
+  private waited = 0;
+  private readonly retiring = new AbortController();
+  private readonly draining = new AbortController();
+  /** Aborts when no leadership may begin any more. */
+  readonly elections: AbortSignal = this.retiring.signal;
+  /** Aborts when the draining begins. From then on, calls ask for their locks by {@link askLate}. */
+  readonly signal: AbortSignal = this.draining.signal;
+  /** Delays refused calls. They share the pause, because overlapping timers would keep the process alive for ever. */
+  private refusalPause: Promise<void> | undefined;
+
+  constructor(
+    private readonly calls: LockTracker,
+    private readonly strategies: LockStrategyProvider,
+    private readonly events: EventWaits,
+    private readonly followUps: FollowUps,
+  ) {
+    // Every leader adds a listener, and Node warns of more than ten.
+    setMaxListeners(0, this.signal);
+  }
+
+  /** Whether the stores are closed, or about to be. */
+  get isClosing(): boolean {
+    return this.phase === 'closing';
+  }
+
+  /** Takes the steps up to the end of a phase. No step is taken twice. */
+  async advanceTo(phase: Phase): Promise<void> {
+    this.followUps.excuseCaller();
+    while (this.progress !== undefined || PHASES.indexOf(this.phase) < PHASES.indexOf(phase)) {
+      if (this.progress === undefined) this.phase = PHASES[PHASES.indexOf(this.phase) + 1];
+      await (this.progress ??= this.steps.next().finally(() => (this.progress = undefined)));
+    }
+  }
+
+  /** The whole shut-down. Each `yield` ends a phase, and lets Nest go on. */
+  private async *takeSteps(): AsyncGenerator<void, void> {
+    const { events, strategies, followUps } = this;
+    const { waiting, holding } = this.calls;
+    const { jobs, transactions, consumers } = this.application;
+    const holderTime = strategies.shutdownTimeout;
+    // The time in which an event must get its lock, even if its `waitTime` is longer.
+    const eventTime = Math.max(LAST_WAIT_MS, holderTime / 2);
+
+    // Retiring. The application is about to close what its jobs and leaders need, so other servers must take over.
+    const claims = jobs?.endClaims();
+    this.retiring.abort();
+    yield;
+
+    // Draining. The backlog of events is not awaited yet, because an open consumer would keep refilling the backlog.
+    this.draining.abort();
+    const drainingSince = performance.now();
+    const hasOldWaiters = anyOf(waiting, isOrdinary);
+    // An event that comes later than this counts as a late call, which may wait for a second. The event would have less time left.
+    events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
+    const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
+    await this.waitFor(claims, LAST_WAIT_MS);
+    await this.waitWhile(hasOldWaiters, LAST_WAIT_MS);
+    // `rejectWaiters` also costs each waiting event its place in the store's queue, so it runs only if an ordinary waiter is left.
+    if (hasOldWaiters()) {
+      warnOfWaiters(waiting, drainingSince);
+      strategies.rejectWaiters();
+    }
+    // The jobs of claimed ticks must begin here, because other servers skip a tick that this server has claimed.
+    await this.waitFor(claims, holderTime);
+    // A rejected waiter must still leave the store's queue.
+    await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
+    await this.waitWhile(anyOf(holding), holderTime);
+    // The application may close the store's connection in its next hook.
+    await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
+    // Before Nest 12.7, or 12.8 with a Socket.IO gateway, consumers close only after the last HTTP request, and fetch events that they may lose.
+    // A request may be awaiting an in-process event. So while a consumer is open, in-process events get only a second.
+    const consumerTimer = setInterval(() => {
+      if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
+    }, CONSUMERS_CLOSE_MS).unref();
+    yield;
+
+    // Events. An event that gets its lock at the last moment has as much time to run as any holder.
+    clearInterval(consumerTimer);
+    await this.waitWhile(() => events.backlog.size > 0, eventTime);
+    clearTimeout(eventTimer);
+    events.drop();
+    await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
+    await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
+    // Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
+    let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
+    const finishLateCalls = async (): Promise<void> => {
+      await this.waitWhile(anyOf(waiting), lastCallsEnd);
+      await this.waitWhile(
+        anyOf(holding, ({ since }) => since > drainingSince),
+        lastCallsEnd,
+      );
+    };
+    const latestEnd = eventTime + holderTime + LAST_WAIT_MS;
+    let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
+    const hasFollowUps = (): boolean => followUps.due.length > 0;
+    // A follow-up may start a call without awaiting it, and that call may have a follow-up again.
+    const finishLastWork = async (): Promise<void> => {
+      await finishLateCalls();
+      const began = this.waited;
+      const until = Math.min(began + followUpTime, latestEnd);
+      while (this.waited < until && hasFollowUps()) {
+        await this.waitWhile(hasFollowUps, until);
+        // A locked method that a follow-up is running counts as a late call, so it keeps its lock at least until `shutdownTimeout` is over.
+        lastCallsEnd = Math.max(lastCallsEnd, until);
+        await finishLateCalls();
+      }
+      followUpTime -= this.waited - began;
+      abandonFollowUps(followUps);
+    };
+    await finishLastWork();
+    yield;
+
+    // Closing. New calls are refused from here on.
+    await finishLastWork();
+    warnOfHolders(holding);
+    events.drops.close();
+    await this.waitFor(jobs?.close(), this.waited + LAST_WAIT_MS);
+    // The stores get at least half a second. The rest of the last second is for the application's own pools.
+    const closed = strategies.close().finally(() => transactions?.close());
+    await this.waitFor(
+      closed,
+      Math.max(eventTime + holderTime + 2 * LAST_WAIT_MS, this.waited + LAST_WAIT_MS / 2),
+    );
+  }
+
+  /** Asks for the lock of a call that comes during the shut-down. */
+  async askLate(
+    { event, request }: KeyRequest,
+    ask: (request: LockRequest) => Promise<StrategyLease>,
+  ): Promise<StrategyLease> {
+    const refusal = shutdownError(event.key, event.strategy);
+    if (this.isClosing && heldKeys(currentFrame()).length === 0) {
+      // Failing at once would let a worker that still fetches jobs fail its whole queue.
+      this.refusalPause ??= sleep(LAST_WAIT_MS).finally(() => (this.refusalPause = undefined));
+      await this.refusalPause;
+      throw refusal;
+    }
+    const waitTime = Math.min(request.waitTime, LAST_WAIT_MS);
+    const endsAt = performance.now() + waitTime;
+    try {
+      return await ask({ ...request, waitTime }).catch((error: unknown) => {
+        if (!(error instanceof LockShutdownError)) throw error;
+        // `rejectWaiters` was meant for older calls. This one may try again.
+        return ask({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
+      });
+    } catch (error) {
+      const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;
+      // Nest may have closed the database already. `whenUnavailable: 'run'` is not meant for that.
+      throw isCutShort || error instanceof LockUnavailableError ? refusal : error;
+    }
+  }
+
+  /** Waits until the work is done, or the clock `waited` shows `until`. */
+  private async waitFor(work: Promise<unknown> | undefined, until: number): Promise<void> {
+    const began = performance.now();
+    if (work !== undefined) await withTimeout(Math.max(0, until - this.waited), work);
+    this.waited += Math.max(0, performance.now() - began);
+  }
+
+  /** Waits until the condition is false, or the clock `waited` shows `until`. */
+  private async waitWhile(isAnyLeft: () => boolean, until: number): Promise<void> {
+    while (this.waited < until && isAnyLeft()) {
+      const began = performance.now();
+      await sleep(POLL_INTERVAL_MS);
+      // Each pause counts, even if a test has stopped the time.
+      this.waited += Math.max(POLL_INTERVAL_MS, performance.now() - began);
+    }
+  }
+}
+
+const isOrdinary = ({ facts }: TrackedLock): boolean => facts.wait === undefined;
+const isEvent = ({ facts }: TrackedLock): boolean => facts.call.eventSource !== undefined;
+
+/** Tells whether the list still has one of its present calls. Later calls and calls that have lost their locks don't count. */
+function anyOf(list: CallList, counts?: (call: TrackedLock) => boolean): () => boolean {
+  const now = performance.now();
+  return () => {
+    // The first call is the oldest.
+    for (let call = list.first; call !== undefined && call.since <= now; call = call.next) {
+      if (!call.isLost && counts?.(call) !== false) return true;
+    }
+    return false;
+  };
+}

@@ -1,0 +1,73 @@
+/**
+ * Checks the options of `LockService.forceRelease`. A lost, misplaced or misspelled `token` is refused, because a release without a token
+ * takes the lock from every holder.
+ */
+import { LOCK_OPTIONS } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { printable } from '../../contracts/keys/lock-key.js';
+
+/** The options of {@link LockService.forceRelease}. */
+export interface ForceReleaseOptions {
+  /** The `strategy` of the holder's call, if it has named one. */
+  readonly strategy?: string;
+  /**
+   * Frees only the holder with this `lease.token`, which may have become text or a bigint on its way. `token: undefined` is
+   * refused. `redisLock()`, `sqlLock()` and `memoryLock()` check tokens.
+   *
+   * @defaultValue all holders lose the lock
+   */
+  readonly token?: number | string | bigint | undefined;
+  /** The `normalize` of the holder's call. */
+  readonly normalize?: boolean | string;
+}
+
+/** Applications may pass on all the options of the holder's call, method, job or leader. */
+const KNOWN_OPTIONS: readonly string[] = [
+  ...Object.keys(LOCK_OPTIONS),
+  'signal',
+  'batch',
+  'oncePerTick',
+  'catchUp',
+  'retryDelay',
+];
+
+/**
+ * Whether the caller means one holder. Beside a token, any name is allowed, as in a lease or the data of a job. Without a token, an
+ * unknown name may be a misspelled `token`.
+ *
+ * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown and there is no token.
+ */
+export function namesToken(options: ForceReleaseOptions): boolean {
+  const isObject = typeof options === 'object' && options !== null && !Array.isArray(options);
+  if (isObject && 'token' in options) return true;
+  const unknown = isObject ? Object.keys(options).find((name) => !KNOWN_OPTIONS.includes(name)) : undefined;
+  if (isObject && unknown === undefined) return false;
+  const fault =
+    unknown === undefined ? 'takes an object of options' : `has no option "${printable(unknown)}"`;
+  throw new LockConfigurationError(
+    `LockService.forceRelease ${fault}. Nothing was released. Write forceRelease(key, { token }), with the strategy and normalize of the holder's call if it has them.`,
+  );
+}
+
+/** @throws {LockConfigurationError} it is no whole number, nor the digits of one. */
+export function readToken(key: string, token: unknown): number {
+  const isText = typeof token === 'string';
+  const isNumber = typeof token === 'number' || typeof token === 'bigint';
+  if ((isText || isNumber) && /^\d+$/.test(String(token)) && Number.isSafeInteger(Number(token)))
+    return Number(token);
+  const isPlain = isNumber || token === undefined || token === null;
+  const got = isText ? `"${printable(token)}"` : isPlain ? String(token) : `a value of type ${typeof token}`;
+  throw new LockConfigurationError(
+    `LockService.forceRelease: the token for "${key}" must be a whole number or its digits, but is ${got}. Nothing was released. ` +
+      "Pass the holder's lease.token. To take the lock from any holder, leave the option out.",
+    { key },
+  );
+}
+
+export function tokensUnchecked(key: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `The strategy that locks "${key}" doesn't check tokens, so forceRelease could free the wrong holder. Nothing was released. ` +
+      'Use redisLock() or sqlLock() for this key, or implement forceReleaseByToken in your own strategy or store.',
+    { key },
+  );
+}

@@ -1,0 +1,189 @@
+/**
+ * One process applies for the leadership of one key, for `LockService.lead` and `@Leader`. A *term* is one time as the leader.
+ *
+ *     wait for the lock ──► term: the work runs ──► its signal aborts ──► the work ends ──► release
+ *         ▲                                                                                   │
+ *         └────────────────── pause, if the lock was lost or the work failed ◄────────────────┘
+ *
+ * - The signal of a term aborts however the term ends, and before the release. So the work's listeners stop before the next leader starts.
+ * - No term begins once the application has begun to destroy its providers.
+ * - The work never gets a signal that has aborted already, because its listeners would never be called.
+ */
+import { setTimeout as sleep } from 'node:timers/promises';
+import {
+  LockBusyError,
+  LockConfigurationError,
+  LockLostError,
+  LockShutdownError,
+} from '../../contracts/lock-error.js';
+import { eventOf, type LockEvent, type LockEventMap, type LockEvents } from '../../contracts/lock-events.js';
+import { printable } from '../../contracts/keys/lock-key.js';
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { logFailure } from '../../utils/log-failure.js';
+import { Logger } from '../../utils/logger.js';
+import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
+import { LEADER } from '../diagnostics/call-history.js';
+import type { Lease } from '../call/lease.js';
+import type { LockRuntime } from '../runtime/lock-runtime.js';
+
+export const DEFAULT_RETRY_DELAY_MS = 1_000;
+
+export function noLeadInTransaction(label: string, strategy: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} can't lead with the strategy "${strategy}", whose lock is a transaction: its writes would stay ` +
+      "uncommitted while it leads. Add strategies: { leases: sqlLock({ dataSource: 'default' }) } to " +
+      "LockModule.forRoot, with sqlLock from 'nestjs-distributed-lock/sql', and give the leader { strategy: 'leases' " +
+      '}. If this leader already runs with another strategy, stop all servers for that change, or two leaders ' +
+      'will run at once.',
+    { strategy },
+  );
+}
+
+/** What a {@link LeaderElection} works with. */
+export interface CampaignParts {
+  readonly runtime: LockRuntime;
+  readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
+}
+
+/** What wants to lead. Its key and options are checked. */
+export interface Candidate {
+  readonly key: string;
+  /** For logs and events: `PriceFeed.listen`. */
+  readonly label: string;
+  readonly template?: string;
+  readonly options: LockOptions;
+  readonly retryDelay: number;
+  /** Ends the campaign, as the shut-down does. */
+  readonly signal: AbortSignal | undefined;
+  /** Whether a caller gets the outcome. Otherwise no error ends the campaign, because it would end unnoticed. */
+  readonly hasCaller: boolean;
+  readonly work: (signal: AbortSignal, lease: Lease) => Promise<void>;
+}
+
+type Ending = Pick<LockEventMap['leadershipEnded'], 'reason' | 'error'>;
+
+export class LeaderElection {
+  private readonly logger = new Logger('DistributedLock');
+  /** Ends a term. */
+  private readonly stop: AbortSignal;
+  /** Ends the waiting for a term. It aborts with {@link stop}, or sooner. */
+  private readonly withdrawal: AbortSignal;
+  /** The key, for logs. */
+  private readonly shown: string;
+
+  constructor(
+    private readonly app: CampaignParts,
+    private readonly candidate: Candidate,
+  ) {
+    const { signal: shutDown, elections } = app.runtime.shutdown;
+    this.stop = candidate.signal === undefined ? shutDown : AbortSignal.any([candidate.signal, shutDown]);
+    this.withdrawal = AbortSignal.any([this.stop, elections]);
+    this.shown = `"${printable(candidate.key)}"`;
+  }
+
+  /** Resolves when the work is done, or the campaign was stopped and the work has ended. */
+  async run(): Promise<void> {
+    const { withdrawal: signal, shown } = this;
+    const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
+    // Lists of locks recognise a leader by this label, also in other processes.
+    // So the ordinary events of `@Leader` have the label `LockService.lead` too, and `method` names the leading method for those lists.
+    const call = {
+      keys: [key],
+      label: LEADER,
+      method: label === LEADER ? undefined : label,
+      options: { ...options, waitTime: Infinity },
+      template,
+      signal,
+    };
+    let isFirst = true;
+    while (!signal.aborted) {
+      let lease: Lease | undefined;
+      try {
+        lease = await this.app.runtime.executor.acquireLeadership(call);
+        isFirst = false;
+        if (await this.serve(lease)) return;
+      } catch (error) {
+        // A term may outlast the elections, and its failure still counts.
+        const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
+        if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
+        // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
+        if (hasCaller && isFirst && error instanceof LockConfigurationError) throw error;
+        // oxlint-disable-next-line no-useless-assignment -- the next round of the loop reads it
+        isFirst = false;
+        // `TestLocks.makeBusy` ends even an endless wait. It stands for another leader.
+        const isFollower = lease === undefined && error instanceof LockBusyError;
+        if (!isFollower)
+          logFailure(
+            this.logger,
+            `Leading ${shown} failed in ${label}; applying again in ${retryDelay} ms.`,
+            error,
+          );
+      }
+      // The timer keeps alive a process that only leads. If the signal aborts it, the loop notices.
+      await sleep(retryDelay, undefined, { signal }).catch(() => undefined);
+    }
+  }
+
+  /** Runs one term, and releases its lock. Resolves to whether the work is done. */
+  private async serve(lease: Lease): Promise<boolean> {
+    await using held = lease;
+    const { stop } = this;
+    // The lease's signal aborts with a `LockLostError`. If the store is down, that happens within one `ttl`, when the lease expires.
+    const lost = held.signal;
+    if (this.withdrawal.aborted || lost.aborted) return false;
+
+    const term = new AbortController();
+    const event = this.eventOfTerm();
+    const began = performance.now();
+    const end = (ending: Ending, cause?: unknown): void => {
+      if (term.signal.aborted) return;
+      term.abort(cause);
+      this.tellEnd({ ...event, ...ending, held: performance.now() - began });
+    };
+    const onLoss = (): void => end({ reason: 'lost', error: lost.reason }, lost.reason);
+    const onStop = (): void => end({ reason: 'stopped' }, stop.reason);
+    lost.addEventListener('abort', onLoss);
+    stop.addEventListener('abort', onStop);
+    try {
+      this.logger.log(`${event.label} leads ${this.shown} now.`);
+      this.app.events.emit('leadershipGained', { ...event, token: held.token });
+      // This wait has no limit, even after the lock is lost. Only `@Leader` gives up on its method: see `Leaders.serve`.
+      if (!term.signal.aborted) await held.run(() => this.candidate.work(term.signal, held));
+      if (held.isLost) end({ reason: 'lost', error: held.signal.reason }, held.signal.reason);
+      end({ reason: 'finished' });
+    } catch (error) {
+      // Work that stops because its signal aborted may reject.
+      if (!term.signal.aborted) {
+        end({ reason: 'failed', error });
+        throw error;
+      }
+    } finally {
+      lost.removeEventListener('abort', onLoss);
+      stop.removeEventListener('abort', onStop);
+    }
+    return !held.isLost;
+  }
+
+  private eventOfTerm(): LockEvent {
+    const { key, options } = this.candidate;
+    return eventOf(this.candidate, key, this.app.strategies.nameFor(key, options.strategy));
+  }
+
+  private tellEnd(event: LockEventMap['leadershipEnded']): void {
+    const { label, reason, error } = event;
+    if (reason === 'lost') {
+      const why = error instanceof LockLostError ? error.reason : String(error);
+      this.logger.warn(`${label} lost the leadership of ${this.shown}: ${why}. It applies again.`);
+    } else {
+      this.logger.log(`${label} no longer leads ${this.shown}, because ${REASONS[reason]}.`);
+    }
+    this.app.events.emit('leadershipEnded', event);
+  }
+}
+
+const REASONS = {
+  finished: 'its work is done',
+  failed: 'its work failed',
+  stopped: 'it was stopped, or the application shuts down',
+};

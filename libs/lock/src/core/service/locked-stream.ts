@@ -1,0 +1,53 @@
+/** Follows a stream of `LockService.observe` to its end, where its lock ends. */
+import { defer, type Observable, type Subscriber } from 'rxjs';
+import type { Lease } from '../call/lease.js';
+import type { CallSpec } from '../call/call-spec.js';
+import type { LockExecutor } from '../execution/lock-executor.js';
+import { lockTransactionAround, noStreamInTransaction, tearDown } from './stream-log.js';
+
+interface ObservedStream<T> {
+  readonly source: (lease: Lease) => Observable<T>;
+  readonly subscriber: Subscriber<T>;
+  readonly unsubscribed: AbortSignal;
+}
+
+export function observeLocked<T>(executor: LockExecutor, call: CallSpec, stream: ObservedStream<T>): void {
+  const { subscriber } = stream;
+  const outer = lockTransactionAround();
+  const work = async (lease: Lease): Promise<void> => {
+    // The transaction of a call around the stream is for that call to commit or roll back.
+    if (![undefined, outer].includes(lockTransactionAround())) throw noStreamInTransaction(call.label);
+    await drain(stream, lease);
+  };
+  executor.run({ ...call, isStream: true }, work).then(
+    () => subscriber.complete(),
+    (error: unknown) => subscriber.error(error),
+  );
+}
+
+/**
+ * Passes a stream on. Resolves when it completes, or when its subscriber has what it wanted: `firstValueFrom` unsubscribes after
+ * the first value. Rejects when it fails, when the lock is lost, and when it is unsubscribed from before it has passed anything on.
+ */
+function drain<T>({ source, subscriber, unsubscribed }: ObservedStream<T>, lease: Lease): Promise<void> {
+  const lost = lease.signal;
+  const ending = AbortSignal.any([unsubscribed, lost]);
+  return new Promise((resolve, reject) => {
+    let hasValue = false;
+    const subscription = defer(() => source(lease)).subscribe({
+      next: (value) => {
+        hasValue = true;
+        subscriber.next(value);
+      },
+      error: reject,
+      complete: resolve,
+    });
+    const end = (): void => {
+      tearDown(subscription);
+      if (hasValue && !lost.aborted) resolve();
+      else reject(ending.reason as Error);
+    };
+    if (ending.aborted) end();
+    else ending.addEventListener('abort', end, { once: true });
+  });
+}

@@ -1,0 +1,52 @@
+/** What the library says of a locked stream: why it can't have a transaction, and how it has ended when no subscriber is left. */
+import type { Unsubscribable } from 'rxjs';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { logFailure } from '../../utils/log-failure.js';
+import { Logger } from '../../utils/logger.js';
+import { scopeAround, type TransactionScope } from '../call-tree/transaction-scope.js';
+
+const logger = new Logger('DistributedLock');
+
+const REMEDY = 'lock one async method of a service instead of the stream: see docs/guides/interceptor.md.';
+
+/** The transaction around the running code, if a locked call has begun it. */
+export function lockTransactionAround(): TransactionScope | undefined {
+  const transaction = scopeAround()?.transaction;
+  return transaction?.begunBy === 'lock' ? transaction : undefined;
+}
+
+/** An endless stream can only be cut off, and then looks the same as half a transfer. So neither a commit nor a rollback is right. */
+export function noStreamInTransaction(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} would stream inside a lock's transaction, which a client could cut off halfway. For a stream, ` +
+      'use sqlLock() or redisLock(), and give the lock { transaction: false }, which typeormLock() does not allow. ' +
+      `If the writes need a transaction, ${REMEDY}`,
+  );
+}
+
+/** Warns each time, because writes are lost. */
+export function warnOfRollback(label: string, error: unknown): void {
+  const reason = error instanceof Error ? ` (${error.message})` : '';
+  logger.warn(
+    `The Observable of ${label} failed${reason} after a timeout or a hang-up had cut off its client. Its writes are ` +
+      `rolled back. To store a step by itself, ${REMEDY}`,
+  );
+}
+
+/** Unsubscribes. A `finalize()` of the application may throw then, in a timer or an abort listener, which would end the process. */
+export function tearDown(subscription: Unsubscribable): void {
+  try {
+    subscription.unsubscribe();
+  } catch (error) {
+    logFailure(logger, 'The teardown of a locked stream failed.', error);
+  }
+}
+
+export function logLateFailure(label: string, error: unknown): void {
+  logFailure(
+    logger,
+    `The commit of ${label} failed, and it was too late to tell its caller. ` +
+      'To answer after the commit, await a locked method of a service first.',
+    error,
+  );
+}

@@ -1,0 +1,40 @@
+/** Whether the application may send statements of its own in a transaction. In doubt, it may. */
+import { processGlobal } from '../../../utils/process-global.js';
+import type { DataSourceRecord } from './data-source-record.js';
+import type { Runner } from './private-members.js';
+
+export const WATCHED_METHODS = [
+  'query',
+  'stream',
+  'startTransaction',
+  'commitTransaction',
+  'release',
+] as const;
+
+type WatchedMethod = (typeof WATCHED_METHODS)[number];
+
+/** The methods of query runners that have nothing but TypeORM's own code, apart from the library's patch. */
+export const plainMethods = processGlobal('plain-runner-methods', () => new WeakSet<object>());
+
+/** Whether other code has wrapped or overridden the method: on the runner or on its class, before the start or after it. */
+export function isWrapped(runner: Runner, method: WatchedMethod): boolean {
+  return !plainMethods.has(Reflect.get(runner, method));
+}
+
+/** Whether code of the application runs around each query. */
+export function hasQueryHooks({ dataSource }: DataSourceRecord, hasWrappedQuery: boolean): boolean {
+  return hasWrappedQuery || dataSource.subscribers.some((each) => each.beforeQuery ?? each.afterQuery);
+}
+
+/** Whether code of the application runs between the checkout of this runner and its first query. */
+export function hasStartHooks(record: DataSourceRecord, runner: Runner): boolean {
+  return (
+    isWrapped(runner, 'startTransaction') ||
+    hasQueryHooks(record, isWrapped(runner, 'query')) ||
+    hasStartSubscribers(record)
+  );
+}
+
+export function hasStartSubscribers({ dataSource }: DataSourceRecord): boolean {
+  return dataSource.subscribers.some((each) => each.beforeTransactionStart ?? each.afterTransactionStart);
+}

@@ -1,0 +1,55 @@
+/**
+ * Ends a query that waits for its own caller: the transaction around its code has locked the row on another connection, and awaits
+ * that query. PostgreSQL sees no deadlock there, and would wait for ever. MySQL and MariaDB have `innodb_lock_wait_timeout`.
+ *
+ * With other clients than TypeORM, such a query hangs, and `slow-wait-warning.ts` warns after half of `waitTime`.
+ */
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import { cancelIfBlockedBy } from '../../../sql/postgres/postgres-admin-statements.js';
+import { serverOf, sessionOf } from '../drivers/pg.js';
+import type { Runner } from '../internals/private-members.js';
+import type { RunnerLink } from '../runners/runner-link.js';
+
+/** If an idle transaction blocks a query of its own code for this long, it is taken to await that query. */
+const MAX_BLOCKED_MS = 5_000;
+
+/**
+ * @param runner - the runner of the query, on PostgreSQL
+ * @param advice - the end of the error's message
+ */
+export async function failIfBlocked<T>(
+  runner: Runner,
+  send: () => Promise<T>,
+  around: RunnerLink,
+  advice: string,
+): Promise<T> {
+  const { transaction } = around;
+  let isAnswered = false;
+  let cancelling: Promise<unknown> | undefined;
+  const cancel = async (): Promise<unknown> => {
+    const [own, blocked] = [await around.connect(), await runner.connect()];
+    // On another server, the number of the query's session would name a stranger.
+    if (serverOf(own) !== serverOf(blocked)) return [];
+    const sql = cancelIfBlockedBy(sessionOf(own), sessionOf(blocked));
+    return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));
+  };
+  const timer = setInterval(() => {
+    const isIdle =
+      !transaction.isBusy && performance.now() - (transaction.root.activeAt ?? 0) >= MAX_BLOCKED_MS / 2;
+    if (isIdle && transaction.isOpen) cancelling = cancel().catch(() => []);
+  }, MAX_BLOCKED_MS).unref();
+  try {
+    return await send();
+  } catch (cause) {
+    const cancelled = await cancelling;
+    if (!Array.isArray(cancelled) || cancelled.length === 0) throw cause;
+    throw new LockConfigurationError(
+      'A query would wait for its own caller: the query runs on another connection, and needs a row that the ' +
+        `transaction around it has locked. So the query was cancelled. ${advice}`,
+      { key: transaction.firstKey, cause },
+    );
+  } finally {
+    isAnswered = true;
+    clearInterval(timer);
+  }
+}

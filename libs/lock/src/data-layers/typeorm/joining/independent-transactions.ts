@@ -1,0 +1,38 @@
+/**
+ * `REQUIRES_NEW` and `NESTED` of `typeorm-transactional` ask for a transaction that outlives the rollback of the one around it. In a
+ * transactional call they get only a savepoint, so they are refused if they write.
+ */
+import { LockConfigurationError } from '../../../contracts/lock-error.js';
+import type { Transaction } from '../../../transactions/state/transaction.js';
+import type { Manager } from '../internals/private-members.js';
+import { managerContextsOf } from '../runners/manager-contexts.js';
+import { runnerLinkOf } from '../runners/runner-link.js';
+
+type Work = (manager: Manager) => Promise<unknown>;
+
+/**
+ * Wraps the callback of a `dataSource.transaction()` that becomes a savepoint. The propagation is unknown here. But only those two
+ * make that package replace a manager that it has already.
+ */
+export function unlessIndependent(transaction: Transaction, work: Work): Work {
+  const { source } = runnerLinkOf(transaction);
+  const context = managerContextsOf(source).find((each) => each === source.transactionalContext);
+  if (context === undefined || (context.manager() ?? undefined) === undefined) return work;
+  const around = transaction.level;
+  return async (manager) => {
+    const { level } = transaction;
+    const running = work(manager);
+    const isIndependent = context.manager() === manager;
+    const result = await running;
+    if (!isIndependent || !level.hasStored) return result;
+    throw around.refuse(
+      new LockConfigurationError(
+        `A transaction with REQUIRES_NEW or NESTED has written inside the ${transaction.name}, where it can't commit ` +
+          'on its own: a rollback of the locked call would undo it too. So the inner transaction was rolled back. If it must ' +
+          'commit on its own, call its method in outsideLocks(), as in await outsideLocks(() => this.audit()). If it may ' +
+          'share the fate of the locked call, use dataSource.manager.transaction(…) instead.',
+        { key: transaction.firstKey },
+      ),
+    );
+  };
+}

@@ -1,0 +1,94 @@
+/**
+ * Locked calls that use a transaction without being inside it: it was begun by hand, and is no argument of their method.
+ * `core/call-tree/manual-transactions.ts` says how it keeps their locks all the same.
+ *
+ * Suppose that an interceptor awaits `runner.connect()` and `runner.startTransaction()`, sets `request.manager`, and commits after the
+ * route. Once the locked method `sell()` has queried through `request.manager`, its lock lasts until the transaction ends, with these
+ * limits:
+ * - If `sell()` sends no query in that transaction, the library overlooks it.
+ * - The transaction can't keep the lock under `typeormLock()`, or if `sell()` has `batch` and the transaction holds no lock yet. Nor can
+ *   it if a guard or helper has begun it, because the context is lost when that returns. The writes of `sell()` are refused then.
+ * - With `transaction: true`, `sell()` gets a separate transaction. Its rollback doesn't undo writes through `request.manager`, and it
+ *   can't see them.
+ * - Until its first `await`, a function shares its caller's context. So without `await runner.connect()`, the calling code could count as
+ *   part of the transaction, and a second `sell()` from there would reuse the lock instead of waiting.
+ * - The runner's commit doesn't wait for an un-awaited `sell()`.
+ */
+import { callsAround, type HoldingCall } from '../../../core/call/holding-call.js';
+import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
+import { isManualNode, manualNodesAround } from '../../../core/call-tree/manual-transactions.js';
+import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
+
+/** Per transaction, the calls that have used it so. Each has a promise until its queries may run. */
+const users = new WeakMap<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
+
+/**
+ * Makes the transaction keep the locks of these calls, if it can. Returns a promise if their query must wait for that.
+ *
+ * @param calls - the running calls that took their locks after its begin
+ */
+export function keepLocksOf(
+  calls: readonly HoldingCall[],
+  transaction: Transaction,
+): Promise<unknown> | undefined {
+  const waits = calls.flatMap((call) => {
+    const known = users.get(transaction);
+    return (known?.has(call) === true ? known.get(call) : keep(call, transaction)) ?? [];
+  });
+  return waits.length === 0 ? undefined : Promise.all(waits);
+}
+
+/** Those of the calls that the running code has entered before it entered the transaction. */
+export function callsOutside(
+  transaction: Transaction,
+  calls: readonly HoldingCall[],
+): readonly HoldingCall[] {
+  const entry = levelsAround().findLast((frame) => frame.transaction === transaction);
+  const outside = nodesOf(entry?.outer);
+  return calls.filter((call) => outside.includes(call));
+}
+
+function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | undefined {
+  const mark = manualNodesAround(currentFrame()).find((each) => each.transaction === transaction);
+  const kept = call.holds.flatMap((hold) => mark?.keep(call, hold, call.options.whenLost === 'throw') ?? []);
+  if (kept.length === 0 || !transaction.isOpen) return undefined;
+  const known = users.get(transaction) ?? new WeakMap<HoldingCall, Promise<unknown> | undefined>();
+  const keeping = Promise.all(kept).then(() => known.has(call) && known.set(call, undefined));
+  users.set(transaction, known.set(call, keeping));
+  return keeping;
+}
+
+/** Whether the running code is inside a call that has used the transaction so. That call may have ended. */
+export function isUsedAround(transaction: Transaction): boolean {
+  const known = users.get(transaction);
+  return known !== undefined && callsAround().some((call) => known.has(call));
+}
+
+/** The running code ends the transaction itself, so its later queries are not late. */
+export function forgetUsersAround(transaction: Transaction): void {
+  const known = users.get(transaction);
+  if (known !== undefined) for (const call of callsAround()) known.delete(call);
+}
+
+/** A transaction that keeps keys which the running calls have borrowed. */
+export interface KeyOwner {
+  readonly transaction: Transaction;
+  readonly keys: readonly string[];
+  /** False if those calls may have got its mark by accident. */
+  readonly isTheirs: boolean;
+}
+
+/** The innermost keeper around the running code, other than the transaction of its query. All open marks count here. */
+export function keyOwnerAround(source: object, own: Transaction | undefined): KeyOwner | undefined {
+  const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));
+  for (const mark of nodesOf(currentFrame()).filter(isManualNode)) {
+    const transaction = mark.transaction as Transaction;
+    if (mark.source !== source || mark.isOver || transaction === own || transaction.frame !== undefined)
+      continue;
+    const keys = holds
+      .filter((hold) => mark.lenderOf(hold)?.keeping !== undefined)
+      .map(({ granted }) => granted.key);
+    if (keys.length > 0) return { transaction, keys, isTheirs: mark.isCertain || isUsedAround(transaction) };
+  }
+  return undefined;
+}

@@ -1,0 +1,102 @@
+/** The writes of a transactional call that would run outside its transaction: on another connection, or after its end. */
+import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lock-error.js';
+import {
+  currentFrame,
+  holderAround,
+  nodesOf,
+  runInside,
+  type TreeNode,
+} from '../../../core/call-tree/frames.js';
+import { isRead, statementsOf } from '../../../sql/statements.js';
+import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/state/transaction.js';
+import { isJoined, recordOf } from '../internals/data-source-record.js';
+import { runnerBehind, sourceOf, type Manager, type Runner } from '../internals/private-members.js';
+import { isRunnerLink } from '../runners/runner-link.js';
+
+/** Other statements may belong to the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` do. */
+const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
+
+/** The methods of a broadcaster that run entity hooks. */
+export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover']
+  .flatMap((event) => [`broadcastBefore${event}Event`, `broadcastAfter${event}Event`])
+  .concat('broadcastLoadEvent');
+
+/** A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction. */
+export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
+  if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return tell();
+  const hooks = {
+    kind: 'step' as const,
+    hooksOf: runner,
+    get isOver(): boolean {
+      return runner.isReleased;
+    },
+  };
+  return runner.isTransactionActive ? tell() : runInside(hooks, tell);
+}
+
+/**
+ * Refuses such a write if it could have run in the call's transaction: its runner is older than the call, or belongs to a copy of the
+ * data source. Warns of the others, which miss an ordinary transaction too.
+ *
+ * @param own - the last transaction of its runner
+ * @param call - the level of the transactional call
+ */
+export function refusalOfOutsideWrite(
+  sql: string,
+  runner: Runner,
+  own: Transaction | undefined,
+  call: LevelFrame,
+): Error | undefined {
+  if (isRead(sql)) return undefined;
+  const record = recordOf(sourceOf(runner));
+  const { link, firstKey: key } = call.transaction;
+  const label = holderAround(currentFrame())?.label ?? 'A locked method';
+  const isRefused =
+    isRunnerLink(link) &&
+    link.source.dataSource.driver === record.dataSource.driver &&
+    !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
+    // A transaction that the application has begun there has a rollback of its own.
+    (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
+    statementsOf(sql, link.family).some((each) => WRITE.test(each));
+  if (!isRefused) {
+    // The data source of the write may be a copy that lives for one request, as that of `@avallone-io/rls` does.
+    (link.source ?? record).warnOnce(
+      `${label} writes through a data source or query runner outside its transaction, so that write is neither fenced nor rolled ` +
+        'back. Name that data source in the option transaction, or pass that query runner as an argument of the method. ' +
+        'If you mean to write other rows outside, say so with outsideLocks().',
+    );
+    return undefined;
+  }
+  return call.node.refuse(
+    new LockConfigurationError(
+      `${label} writes through a query runner that is outside the lock's transaction, so a rollback would leave that write. ` +
+        "The write was refused. Use an injected repository, or call the method inside that runner's " +
+        'manager.transaction(…). If the write must outlive a rollback, send it in outsideLocks(). If you do use an ' +
+        'injected repository, its provider may wrap the data source in a proxy or copy: provide the data source itself.',
+      { key },
+    ),
+  );
+}
+
+const SAVE_OUTSIDE: TreeNode = { kind: 'step', isOver: false };
+
+/** Runs a `save()` or `remove()`. Outside the call's transaction it begins one, which must not count as the application's own. */
+export function markingSave<T>(manager: Manager, save: () => T): T {
+  if (levelAround()?.joinsAllQueries !== true) return save();
+  const runner = manager.queryRunner;
+  const begins =
+    runner === undefined
+      ? levelAround(recordOf(sourceOf(manager))) === undefined
+      : !isJoined(runner) && !runner.isTransactionActive;
+  return begins ? runInside(SAVE_OUTSIDE, save) : save();
+}
+
+/** The error of a write through the manager or runner of a transaction that has ended. */
+export function refusalOfLateWrite(transaction: Transaction): Error {
+  if (!transaction.isCommitted) return transaction.refusal();
+  return new LockNotOwnedError(
+    `A write came too late: it uses the manager or query runner of the ${transaction.name}, which has ended. Await ` +
+      'the write inside the locked method. To write after the commit, use an injected repository in afterCommit().',
+    { key: transaction.firstKey },
+  );
+}

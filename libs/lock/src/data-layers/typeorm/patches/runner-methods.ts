@@ -1,0 +1,149 @@
+/** What the patched methods of a `QueryRunner` do. `../patches.ts` says why. */
+import type { Readable } from 'node:stream';
+import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
+import { enterManual, hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
+import { noteProgress } from '../../../core/call-tree/wait-graph.js';
+import { plainEndOf } from '../../../sql/statements.js';
+import { handleRegistry, type HandleTarget } from '../../../transactions/handle-registry.js';
+import { commitGuarded, sendToGate, type Ask } from '../../../transactions/guards/guards.js';
+import { Transaction } from '../../../transactions/state/transaction.js';
+import { isJoined, recordOf } from '../internals/data-source-record.js';
+import { isConnected, sourceOf, textOfQuery, type Runner } from '../internals/private-members.js';
+import { withoutProxy } from '../internals/proxies.js';
+import { ApplicationLink, applicationLinkOf } from '../joining/application-link.js';
+import { senderOf } from '../runners/query-forwarding.js';
+import { isSaveItself } from '../runners/runner-data.js';
+import { buffered, runnerLinkOf } from '../runners/runner-link.js';
+import { discardIfUnanswered, warnIfLeftOpen } from '../joining/timed-out-ends.js';
+import { sendUnjoined } from '../joining/unjoined-queries.js';
+
+/** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
+type Native<T> = (runner: Runner, sql: string) => Promise<T>;
+
+/** True while `transaction()` begins its transaction. It does so before its first `await`. */
+let isAroundCallback = false;
+
+/** Calls TypeORM's own `transaction()`. Its callback shows the transaction to locked calls, so it isn't a manual one. */
+export function aroundCallback<T>(begin: () => T): T {
+  isAroundCallback = true;
+  try {
+    return begin();
+  } finally {
+    isAroundCallback = false;
+  }
+}
+
+/** @param query - TypeORM's own `query` of the runner */
+export function noteBegin(
+  runner: Runner,
+  isolation: string | undefined,
+  query: Runner['query'],
+): ApplicationLink | undefined {
+  const record = recordOf(sourceOf(runner));
+  if (runner.isTransactionActive || !record.isPatched || callOf(runner)?.hasEnded === false) return undefined;
+  const link = new ApplicationLink(
+    record,
+    runner,
+    isolation ?? record.dataSource.options.isolationLevel,
+    query,
+    !isAroundCallback,
+  );
+  const { transaction } = link;
+  carry(runner, { transaction });
+  if (!isAroundCallback) enterManual(transaction, record, isConnected(runner) || isSaveItself());
+  return link;
+}
+
+/** The transaction of the call that has taken its connection with this runner. */
+function callOf(runner: Runner): Transaction | undefined {
+  const transaction = handleRegistry.get(runner)?.transaction;
+  return transaction?.begunBy === 'lock' ? transaction : undefined;
+}
+
+/** @param query - a text, or a query object of the driver */
+export function sendQuery(
+  runner: Runner,
+  query: string,
+  parameters: unknown,
+  native: Native<unknown>,
+): Promise<unknown> {
+  const sql = textOfQuery(query);
+  const sender = senderOf(runner);
+  const joined = isJoined(sender) ? sender.joinedTransaction : undefined;
+  const call = joined === undefined ? callOf(runner) : undefined;
+  if (call !== undefined) {
+    const { settings, hookSettings } = runnerLinkOf(call);
+    if (!hookSettings.hasStarted) {
+      settings.noteStart(sql, parameters);
+      void hookSettings.intercept(query, parameters);
+    }
+    return native(runner, sql);
+  }
+  const route = (): Promise<unknown> => {
+    // A joined runner has passed the gate of its transaction already.
+    if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
+    const own = applicationLinkOf(sender);
+    if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
+    const intercepted = own?.hookSettings.intercept(query, parameters);
+    if (intercepted !== undefined) return intercepted;
+    const sendOn = (other: Runner) => (text: string) => native(other, text);
+    const send = (): Promise<unknown> => own?.receive(sql, sendOn, parameters) ?? native(runner, sql);
+    if (currentFrame() === undefined) return send();
+    noteProgress(nodesOf(currentFrame()));
+    return sendUnjoined({ sql, runner: sender, own: joined ?? own?.transaction, send, sendOn });
+  };
+  const { family, isPatched } = recordOf(sourceOf(sender));
+  if (currentFrame() === undefined || family === undefined || !isPatched) return route();
+  const own = sender.isTransactionActive ? applicationLinkOf(sender) : undefined;
+  const ask: Ask = (text) => (isJoined(sender) ? sender.sendNow(text) : runner.query(text));
+  const sent = { statement: sql, family, own, ask, joined };
+  const end = plainEndOf(sql, family);
+  if (end === 'ROLLBACK') return route();
+  if (end === undefined) {
+    // A lock that the transaction comes to keep doesn't end before it.
+    void own?.keepUnseenLocks()?.catch(() => undefined);
+    return sendToGate(sent, route);
+  }
+  let isSent = false;
+  return commitGuarded(sent, () => ((isSent = true), route())).catch(async (error: unknown) => {
+    // After a failed COMMIT, its code may release the connection without a rollback.
+    if (!isSent) await sendQuery(runner, 'ROLLBACK', undefined, native);
+    throw error;
+  });
+}
+
+export function openStream(runner: Runner, sql: string, native: Native<Readable>): Promise<Readable> {
+  const sender = senderOf(runner);
+  const joined = isJoined(sender) ? sender.joinedTransaction : undefined;
+  if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
+  const own = applicationLinkOf(sender);
+  // A stream that joins is read into memory, because the loop over it may send queries on the connection that it has joined.
+  const sendOn = (other: Runner) => (text: string) => buffered(native(other, text));
+  const send = (): Promise<Readable> =>
+    own?.receiveStream(sql, (text) => native(runner, text), sendOn) ?? native(runner, sql);
+  return sendUnjoined({ sql, runner: sender, own: joined ?? own?.transaction, send, sendOn });
+}
+
+export function releaseRunner(runner: Runner, release: () => Promise<void>): Promise<void> {
+  const link = applicationLinkOf(runner);
+  if (link === undefined) return release();
+  const { isCommitted, isUnderLock, root } = link.transaction;
+  // V8 keeps TypeORM's runners for long, and would keep the transaction with them. That cost each one 10 microseconds.
+  if (isCommitted && !isUnderLock && root.isForgotten) carry(runner, COMMITTED);
+  warnIfLeftOpen(runner);
+  const giveBack = (): Promise<void> => {
+    discardIfUnanswered(runner);
+    return release();
+  };
+  return link.released()?.then(giveBack) ?? giveBack();
+}
+
+/** Stands for all transactions that were committed without a lock. */
+const COMMITTED: HandleTarget = { transaction: new Transaction({ begunBy: 'application' }) };
+void COMMITTED.transaction.end(true);
+
+function carry(runner: Runner, carried: HandleTarget): void {
+  handleRegistry.set(runner, carried).set(runner.manager ?? runner, carried);
+  const plain = withoutProxy(runner);
+  if (plain !== runner) handleRegistry.set(plain, carried);
+}

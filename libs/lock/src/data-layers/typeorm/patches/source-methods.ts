@@ -1,0 +1,40 @@
+/** What the patched `createQueryRunner` of a `DataSource` does. `../patches.ts` says why. */
+import { types } from 'node:util';
+import { makeRoomIn } from '../../../transactions/outside-work.js';
+import { isInsideLock, levelAround } from '../../../transactions/state/transaction.js';
+import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
+import { waitsForPool } from '../internals/pools.js';
+import type { Runner, Source } from '../internals/private-members.js';
+import { mayWrapJoinedRunners, noteEarlyMethods, queueWrappedQuery } from '../runners/post-start-wrappers.js';
+import { runnerLinkOf } from '../runners/runner-link.js';
+
+/**
+ * @param used - the data source of the record, or a proxy or copy of it
+ * @param native - TypeORM's own method, or a wrapper of the application
+ * @param isLate - whether the application has added that wrapper after the start
+ */
+export function createRunner(
+  record: DataSourceRecord,
+  used: Source,
+  native: Source['createQueryRunner'],
+  [mode, ...more]: Parameters<Source['createQueryRunner']>,
+  isLate: boolean,
+): Runner {
+  const { dataSource, createJoinedRunner } = record;
+  const source = types.isProxy(used) ? dataSource : used;
+  const frame = createJoinedRunner && levelAround(record);
+  if (createJoinedRunner && frame?.joinsAllQueries === true && makesSameRunners(source, dataSource)) {
+    if (!isLate || !mayWrapJoinedRunners(runnerLinkOf(frame.transaction)))
+      return createJoinedRunner(frame.transaction);
+  }
+  const runner = native.call(source, mode === 'slave' && isInsideLock() ? 'master' : mode, ...more);
+  makeRoomIn(record.pool, () => waitsForPool(runner));
+  if (isLate && isJoined(runner)) queueWrappedQuery(runner);
+  if (!isLate && dataSource.createQueryRunner !== record.earlyCreateRunner) noteEarlyMethods(runner);
+  return runner;
+}
+
+/** A copy with runners of its own prepares their connections itself, so it can't share that of a call. */
+function makesSameRunners(copy: Source, original: Source): boolean {
+  return copy.driver === original.driver && copy.createQueryRunner === original.createQueryRunner;
+}

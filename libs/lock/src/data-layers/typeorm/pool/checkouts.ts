@@ -1,0 +1,232 @@
+import { AsyncResource } from 'node:async_hooks';
+import type { EventEmitter } from 'node:events';
+import { clearInterval, setInterval } from 'node:timers';
+import { setImmediate } from 'node:timers/promises';
+import type { QueryRunner } from 'typeorm';
+import { callsAround } from '../../../core/call/holding-call.js';
+import { runAt } from '../../../core/call-tree/frames.js';
+import { errorText, isAnswerOfServer } from '../../../sql/failures.js';
+import { startingCall } from '../../../transactions/outside-work.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import { hasIdleConnection, poolQueueOf, poolSizeOf } from '../internals/pools.js';
+import {
+  isConnected,
+  loginsOfClosingPool,
+  pgPoolsOf,
+  releasePastWrappers,
+  sourceOf,
+  type Runner,
+  type Source,
+} from '../internals/private-members.js';
+import type { Permit } from './connection-gate.js';
+import { type ConnectionDatabase, PooledConnection } from './pooled-connection.js';
+import { PoolPlace } from './queue-position.js';
+import { PoolReserve } from './pool-reserve.js';
+import type { WaitLimit } from '../internals/wait-limit.js';
+
+/** Read at load, so that the fake timers of a test don't keep a connection. */
+const nextImmediate = setImmediate;
+
+/** One per pool, which `typeormLock()` and `typeormTransactions()` share. */
+const reserves = new WeakMap<DataSourceRecord, PoolReserve>();
+
+/** An error of the application's own hook. The caller gets its `cause` as it is, because the database is not unavailable. */
+export class HookFailure extends Error {
+  constructor(cause: unknown) {
+    super(errorText(cause), { cause });
+  }
+}
+
+/** What a call of `typeormLock()` has got while it waited for its key. */
+export interface Admission {
+  readonly place: PoolPlace;
+  readonly seat: Permit;
+}
+
+/** Takes connections from the pool of one data source, and returns them. */
+export class Checkouts {
+  /** The connection is undefined while its runner waits for the pool. */
+  private readonly used = new Map<Runner, PooledConnection | undefined>();
+  private readonly reserve: PoolReserve;
+  private poolWatch: NodeJS.Timeout | undefined;
+
+  constructor(
+    private readonly database: ConnectionDatabase,
+    private readonly record: DataSourceRecord,
+  ) {
+    this.reserve = reserves.getOrInsertComputed(
+      record,
+      () => new PoolReserve(() => poolSizeOf(record.dataSource)),
+    );
+  }
+
+  get isIdle(): boolean {
+    return this.used.size === 0;
+  }
+
+  /**
+   * Takes a connection for the library's own statements.
+   *
+   * @throws {LockUnavailableError} none came in time. One that comes later goes back to the pool.
+   */
+  async forQuestion(wait: WaitLimit, key?: string): Promise<PooledConnection> {
+    const runner = this.record.createLibraryRunner();
+    return await this.connect(runner, wait, key, (usable) => this.release(runner, usable));
+  }
+
+  /**
+   * Takes a connection for the transaction of a call, through all wrappers of the application.
+   *
+   * @throws {LockUnavailableError} none came in time.
+   * @throws {HookFailure} a wrapper of `createQueryRunner()` has thrown.
+   */
+  async forCall(wait: WaitLimit, key: string, admission?: Admission): Promise<PooledConnection> {
+    const { record, reserve } = this;
+    const { place: onArrival = PoolPlace.ofRunningCall(record.dataSource), seat } = admission ?? {};
+    const keepsPlace = onArrival !== undefined && (seat !== undefined || this.mayOvertake);
+    const place = keepsPlace ? onArrival : PoolPlace.last(record.dataSource);
+    let isCounted = false;
+    const admitNext = (): void => {
+      if (isCounted) reserve.leave();
+      isCounted = false;
+      seat?.leave();
+    };
+    let offered: Runner, runner: Runner;
+    try {
+      if (!reserve.tryEnter()) await reserve.enter(wait, this.limitOfReserve(wait), onArrival?.arrivedAt);
+      isCounted = true;
+      offered = record.createOwnRunner();
+      runner = isNewRunnerOf(record.dataSource, offered) ? offered : record.createLibraryRunner();
+    } catch (error) {
+      admitNext();
+      wait.throwIfAborted();
+      throw new HookFailure(error);
+    }
+    const context = new AsyncResource('DistributedLockConnection');
+    const release = (usable: Promise<unknown> | undefined): Promise<void> =>
+      context.runInAsyncScope(() => this.release(runner, usable, admitNext));
+    const connection = await this.connect(runner, wait, key, release, place);
+    connection.call = { context, seat, hasOtherRunners: runner !== offered };
+    seat?.noteConnection();
+    return connection;
+  }
+
+  /** Holders of another store's locks overtake for half of the pool at most, so that a backlog of hot keys can't starve later queries. */
+  private get mayOvertake(): boolean {
+    if (this.used.size > MAX_OVERTAKING_CALLS) return false;
+    let connections = 1;
+    for (const connection of this.used.values()) if (connection !== undefined) connections += 1;
+    return connections <= poolSizeOf(this.record.dataSource) / 2;
+  }
+
+  /** A call may hold a lock of another store already, whose `holdAtMost` runs while the call waits. */
+  private limitOfReserve(wait: WaitLimit): number {
+    if (startingCall(this.record.pool) !== undefined) return 0;
+    const shares = callsAround().map(({ options }) => (options.holdAtMost ?? Infinity) * MAX_SHARE_OF_HOLD);
+    return Math.min(wait.leftToReach, ...shares);
+  }
+
+  private async connect(
+    runner: Runner,
+    wait: WaitLimit,
+    key: string | undefined,
+    release: (usable: Promise<unknown> | undefined) => Promise<void>,
+    place?: PoolPlace,
+  ): Promise<PooledConnection> {
+    const { database } = this;
+    guardCheckouts(this.record.dataSource);
+    this.used.set(runner, undefined);
+    this.poolWatch ??= this.watchPool();
+    let connecting: Promise<unknown> | undefined;
+    try {
+      connecting = Promise.resolve(place?.take(() => runner.connect()) ?? runner.connect());
+      const connected = await wait.until(connecting, wait.leftToReach);
+      const connection = new PooledConnection(database, runner as unknown as QueryRunner, connected, release);
+      this.used.set(runner, connection);
+      return connection;
+    } catch (error) {
+      // A wrapper of `connect()` may fail after it has got the connection.
+      void release(connecting?.catch(() => undefined));
+      wait.throwIfAborted();
+      // A server that refuses the login does run, and a larger pool would only make a full one worse.
+      const advice = isAnswerOfServer(error)
+        ? ''
+        : " Check that the database is running, and that the data source's poolSize is large enough.";
+      const reason = `no connection to ${database.dialect.database} (${errorText(error)}).${advice}`;
+      throw database.unavailable(reason, key, error);
+    }
+  }
+
+  /**
+   * Releases a runner when its pool can take the connection. Never rejects, because the transaction is over.
+   *
+   * @param admitNext - lets the next call ask the pool. If the pool is overloaded, that call must be in its place before the release.
+   */
+  private async release(runner: Runner, usable?: Promise<unknown>, admitNext?: () => void): Promise<void> {
+    if (usable !== undefined) await usable;
+    const { dataSource } = this.record;
+    if (admitNext !== undefined && (poolQueueOf(dataSource)?.length ?? 0) > 0) {
+      if (!hasIdleConnection(dataSource)) admitNext();
+      // With idle connections, `pg` answers in the next tick. A release would answer sooner, with its listeners in this call's context.
+      await nextImmediate();
+    }
+    try {
+      await runAt(undefined, () => runner.release());
+    } catch {
+      // A wrapper has failed. The connection may still have its tenant, and the pool must not lose it for good.
+      await releasePastWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
+    }
+    this.used.delete(runner);
+    admitNext?.();
+  }
+
+  /**
+   * Ends the lock's connections if they keep the pool from closing, as they would for ever while the server hangs. No hook tells
+   * that a data source is being destroyed, and Nest may do that before it closes the lock.
+   */
+  private watchPool(): NodeJS.Timeout {
+    let wasClosing = false;
+    return setInterval(() => {
+      if (this.isIdle || !this.database.dataSource.isInitialized) {
+        clearInterval(this.poolWatch);
+        this.poolWatch = undefined;
+        return;
+      }
+      const logins = loginsOfClosingPool(this.record.dataSource);
+      if (wasClosing && logins !== undefined) {
+        for (const socket of logins) socket?.destroy();
+        for (const connection of this.used.values()) connection?.destroy('its data source was destroyed');
+      }
+      wasClosing = logins !== undefined;
+    }, POOL_WATCH_MS).unref();
+  }
+}
+
+const POOL_WATCH_MS = 200;
+
+const MAX_SHARE_OF_HOLD = 0.1;
+
+/** Each call that overtakes rebuilds the pool's queue, which would take quadratic time in a flood of calls. */
+const MAX_OVERTAKING_CALLS = 500;
+
+/** A wrapper may answer with a runner that the call must not commit, such as the one that a test rolls back at its end. */
+function isNewRunnerOf(source: Source, runner: Runner): boolean {
+  return sourceOf(runner) === source && !runner.isTransactionActive && !isConnected(runner);
+}
+
+/**
+ * Keeps the process alive when the server ends a new connection at the moment of its checkout.
+ *
+ * `pg-pool` removes its own `error` listener from a connection that it lends, and TypeORM adds one a microtask later.
+ * One packet can bring both the log-in and the end of the connection. Then nothing listens, and Node ends the process.
+ * `mysql2` itself listens for the first error of a pooled connection.
+ */
+function guardCheckouts(source: Source): void {
+  for (const pool of pgPoolsOf(source)) {
+    if (!pool.listeners('connect').includes(ignoreErrors)) pool.on('connect', ignoreErrors);
+  }
+}
+
+function ignoreErrors(connection: EventEmitter): void {
+  connection.on('error', () => undefined);
+}

@@ -1,0 +1,435 @@
+import { Readable } from 'node:stream';
+import { promisify } from 'node:util';
+import type { Statement } from '../../../contracts/data-layer.js';
+import { LockConfigurationError, type LockLostError } from '../../../contracts/lock-error.js';
+import { callsAround } from '../../../core/call/holding-call.js';
+import { isRefusal } from '../../../sql/mysql-family/mysql-family-dialect.js';
+import { mayChangeSession, SessionChanges } from '../../../sql/session-changes.js';
+import type { SqlFamily } from '../../../sql/statements.js';
+import { handleRegistry } from '../../../transactions/handle-registry.js';
+import { effectOf } from '../../../sql/statement-effects.js';
+import { refuseStricterIsolation } from '../../../transactions/guards/isolation.js';
+import type { Level } from '../../../transactions/state/level.js';
+import { Transaction } from '../../../transactions/state/transaction.js';
+import type { Link } from '../../../transactions/state/link.js';
+import { QueueingGate, textOf, type GatedLink } from '../../../transactions/query-gate.js';
+import { throughHandle } from '../../../transactions/tenants/setting-owners.js';
+import { chainOf } from '../../../transactions/tenants/setting-values.js';
+import { TransactionSettings, type Origin } from '../../../transactions/tenants/transaction-settings.js';
+import type { Snapshot } from '../../../transactions/guards/snapshot.js';
+import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
+import { hasStartSubscribers, isWrapped } from '../internals/hooks.js';
+import { checkIsolationName, type Runner, type SubscriberEvent } from '../internals/private-members.js';
+import { HookSettings } from './session-settings.js';
+import { managerContextsOf } from './manager-contexts.js';
+import { PendingEnds, type RunnerCommit, type TellEnd } from './deferred-end-events.js';
+import { RawSavepoints, RawLevels } from '../../../transactions/state/raw-savepoints.js';
+import { InheritedData } from './runner-data.js';
+import { onStandIn, tellStartAgain } from './start-hooks.js';
+
+/** Watches the connection of a transaction that has locks or fences in the database. */
+export interface ConnectionGuard {
+  /** For errors. */
+  readonly strategy: string | undefined;
+  /** Tells its locks that they are lost. */
+  tellLoss(loss: LockLostError): void;
+  /** Sends a query. Its answer shows whether the server still holds the transaction. */
+  send<T>(query: () => Promise<T>): Promise<T>;
+  watch(stream: Readable): void;
+  /** A savepoint was rolled back. */
+  undone(): void;
+  /** Waits for the last query before the rollback, or ends it. */
+  stop(): Promise<void>;
+  /** Gives an application's connection back as it came. */
+  leave(): Promise<void>;
+}
+
+/** See `pool/ended-connection.ts`. */
+export interface LateLender {
+  readonly runner: Runner | undefined;
+  lend(): Runner | undefined;
+  takeBack(runner: object): boolean;
+}
+
+/** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
+export abstract class RunnerLink implements GatedLink<Runner> {
+  readonly kind = 'runner';
+  readonly releasesBeforeRollback = true;
+  readonly transaction: Transaction;
+  readonly gate: QueueingGate<Runner> = new QueueingGate(this);
+  abstract readonly begunBy: Link['begunBy'];
+  /** Set once the transaction has locks or fences in the database. */
+  guard: ConnectionGuard | undefined;
+  /** Absent in the transaction of a lock, which is READ COMMITTED. */
+  declare readonly snapshot?: Snapshot;
+  /** The query runner that subscribers see. */
+  abstract readonly runner: Runner;
+  /** Whether a late wrapper of `createQueryRunner()` answers with runners of its own. The call's queries then use those. */
+  hasOtherRunners = false;
+  /** Lends the connection of a call to its end hooks. */
+  ended: LateLender | undefined;
+  /**
+   * Counts all that may change what a query reads in it, so that `lockedRow()` knows whether the row that the lock has read is
+   * still current. NaN, which equals no earlier count, once the application has the driver's connection.
+   */
+  uses = 0;
+  /** Undefined until the application names a savepoint in its SQL, and again after each new lock in the database. */
+  rawSavepoints?: RawSavepoints | undefined;
+  readonly settings: TransactionSettings = new TransactionSettings(this);
+  readonly hookSettings: HookSettings = new HookSettings(this);
+  readonly inherited: InheritedData;
+  /** The joined runners that have begun a transaction, by their outermost savepoints. */
+  owners: WeakMap<Level, Runner> | undefined;
+  /**
+   * Whether subscribers may have collected events on {@link runner}. A later `dataSource.transaction()` then uses that runner. With a
+   * runner of its own, its events could not come between those of the repositories before and after it.
+   */
+  hasEvents = false;
+  readonly family: SqlFamily;
+  protected pendingEnds: PendingEnds | undefined;
+  /** Undefined until a statement may have changed the session. */
+  protected sessionChanges: SessionChanges | undefined;
+  /** The levels of locked calls that have sent such a statement. */
+  private changingLevels: Set<Level> | undefined;
+  /** The savepoints that the application has begun by SQL, or by a nested `startTransaction()` of its own runner. */
+  readonly rawLevels = new RawLevels();
+
+  constructor(
+    readonly source: DataSourceRecord,
+    key?: string,
+  ) {
+    this.transaction = new Transaction(this, key);
+    this.family = source.family ?? 'postgres';
+    this.inherited = new InheritedData(source);
+  }
+
+  /** Sends a query on its connection, without waiting in the queue. */
+  protected abstract sendNow(sql: string): Promise<unknown>;
+
+  /** A savepoint has begun that would be a transaction of its own without the lock. */
+  protected noteScope?(scope: Level, isolation: unknown): void;
+
+  /** The driver's connection. */
+  abstract connect(): Promise<unknown>;
+
+  /** The runner that has taken the connection, with the application's wrappers. */
+  get host(): Runner {
+    return this.runner;
+  }
+
+  get hasWrappedQuery(): boolean {
+    return isWrapped(this.host, 'query');
+  }
+
+  /** Such a wrapper runs only for the host, and may look for events in its `data`. */
+  get hasWrappedEnd(): boolean {
+    return isWrapped(this.host, 'commitTransaction') || isWrapped(this.host, 'release');
+  }
+
+  /** See `start-hooks.ts`. False if the end is wrapped too, because such wrappers may count, and the stand-in has no end. */
+  private get needsStartWrapper(): boolean {
+    return isWrapped(this.host, 'startTransaction') && !this.hasWrappedEnd;
+  }
+
+  /** 1 in the transaction itself, and 1 more in each savepoint. */
+  get depth(): number {
+    return 1 + this.transaction.openSavepoints;
+  }
+
+  get lockedIn(): SqlFamily | undefined {
+    return this.guard && this.family;
+  }
+
+  get strategy(): string | undefined {
+    return this.guard?.strategy;
+  }
+
+  tellLoss(loss: LockLostError): void {
+    this.guard?.tellLoss(loss);
+  }
+
+  /** The guard reads the server's status in the answer. */
+  checkOpen(): Promise<unknown> {
+    return this.send('DO 0');
+  }
+
+  checkBeforeCommit(): Promise<unknown> | undefined {
+    return this.rawSavepoints?.awaitsRollback === true
+      ? this.send('SELECT 1')
+      : this.hookSettings.restoreSession();
+  }
+
+  send(sql: string): Promise<unknown> {
+    return this.watchAnswer(() => this.sendNow(sql));
+  }
+
+  /** TypeORM would run the application's query hooks, which may set a tenant themselves. */
+  sendUnheard(sql: string, parameters?: unknown): Promise<unknown> {
+    return this.watchAnswer(async () => {
+      const client = (await this.connect()) as {
+        query(sql: string, parameters: unknown, done: (error: unknown, answer: unknown) => void): void;
+      };
+      return promisify(client.query.bind(client))(sql, parameters);
+    });
+  }
+
+  async readOnly<T>(read: (runner: Runner) => Promise<T>): Promise<T> {
+    const runner = this.source.createOwnRunner();
+    try {
+      return await readOnlyOn(
+        (sql) => runner.query(sql),
+        () => read(runner),
+      );
+    } finally {
+      await runner.release();
+    }
+  }
+
+  savepointUndone(): void {
+    this.uses += 1;
+    this.guard?.undone();
+  }
+
+  /** Counts at once, because a later read would queue behind this query. */
+  noteUse(): void {
+    this.uses += 1;
+  }
+
+  get origin(): Origin {
+    return this.hookSettings.origin;
+  }
+
+  /** The outermost `@Transactional()` method below the lock. */
+  mayHaveJoined(level: Level): boolean {
+    if (this.begunBy !== 'lock' || chainOf(level).findLast(({ ownsSettings }) => ownsSettings) !== level)
+      return false;
+    return managerContextsOf(this.source).some(
+      (context) => handleRegistry.get(Object(context.manager()) as object)?.savepoint === level,
+    );
+  }
+
+  looksLikeCall(level: Level): boolean {
+    return this.runnerAt(level) === this.runner;
+  }
+
+  /** Gives a nested call the tenant that the start hooks would give a transaction of its own. */
+  beforeMethod(): Promise<void> | undefined {
+    if (this.transaction.newestLevel === this.transaction.root) return undefined;
+    if (!this.needsStartWrapper && !hasStartSubscribers(this.source)) return undefined;
+    return this.settings.start
+      .run((isSure) => this.runStartHooks(isSure))
+      ?.then((hasOtherTenant) => {
+        const [call] = callsAround();
+        // Only the lease of a mapped row has one.
+        if (!hasOtherTenant || !call.holds.some(({ granted }) => Reflect.get(granted.lease, 'row'))) return;
+        throw new LockConfigurationError(
+          `${call.label} has another tenant than the call around it, whose tenant has locked its row. Make that call in outsideLocks().`,
+          { key: call.keys[0] },
+        );
+      });
+  }
+
+  private runStartHooks(isSure: boolean): Promise<void> {
+    const runner = this.source.createJoinedRunner?.(this.transaction) ?? this.runner;
+    return this.hookSettings.tellInner('AfterTransactionStart', () =>
+      onStandIn(this, runner, async (standIn) => {
+        await tellStartAgain(this.source, standIn, isSure);
+        if (this.needsStartWrapper) await standIn.startTransaction();
+      }),
+    );
+  }
+
+  /** Takes each statement of which subscribers hear on {@link runner}. */
+  noteEvents(sql: string): void {
+    if (this.hookSettings.hasStarted && this.source.dataSource.subscribers.length > 0)
+      this.hasEvents ||= effectOf(sql, this.family) !== 'none';
+  }
+
+  /** Runs one query of the application through the gate. */
+  query<T>(
+    sql: string,
+    inside: (sql: string) => Promise<T>,
+    outside: (readOnly?: Runner) => Promise<T>,
+    level?: Level,
+    parameters?: unknown,
+  ): Promise<T> {
+    const counted = (text: string): Promise<T> => {
+      // Counts again, because a lock may have read its row while this query waited.
+      this.uses += 1;
+      return inside(text);
+    };
+    return this.gate.query(sql, counted, outside, level, () => parameters);
+  }
+
+  watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
+    const sql = textOf(statement);
+    const { lockedIn } = this;
+    const answer = this.watchSession(sql, this.watchAnswer(send));
+    if (lockedIn === undefined) return answer;
+    const mayBeRaw =
+      lockedIn === 'postgres' && RawSavepoints.mayBeIn(sql) && this.transaction.openSavepoints === 0;
+    const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
+    return answer.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
+      const { ending } = this.transaction;
+      // The guard has passed the error to the ending. It tells all on PostgreSQL, and so does the end of the connection.
+      if (lockedIn === 'mysql' && isRefusal(error))
+        await ending.handleFailedStatement(error, lockedIn, { mayBeInSavepoint: this.depth > 1 });
+      throw ending.errorFor(error);
+    });
+  }
+
+  protected watchSession<T>(sql: string, answer: Promise<T>): Promise<T> {
+    this.rawLevels.follow(sql, this.family, answer);
+    if (!mayChangeSession(sql, this.family)) return answer;
+    const { newestLevel } = this.transaction;
+    if (this.begunBy === 'lock' || newestLevel.call !== undefined)
+      (this.changingLevels ??= new Set()).add(newestLevel);
+    return this.changes.watch(sql, !this.hookSettings.hasStarted, answer);
+  }
+
+  private get changes(): SessionChanges {
+    return (this.sessionChanges ??= new SessionChanges(this.family, this.source.dataSource.driver.database));
+  }
+
+  /** The changes of the session, if the library may have refused their reset: after a failure, or in a call that was undone. */
+  protected get doubtfulChanges(): SessionChanges | undefined {
+    const { sessionChanges, changingLevels, transaction } = this;
+    if (sessionChanges === undefined || transaction.failure !== undefined) return sessionChanges;
+    return [...(changingLevels ?? [])].some(({ isUndone }) => isUndone) ? sessionChanges : undefined;
+  }
+
+  protected watchAnswer<T>(send: () => Promise<T>): Promise<T> {
+    const answer = this.guard === undefined ? send() : this.guard.send(send);
+    if (this.rawSavepoints?.awaitsRollback !== true) return answer;
+    const { ending, firstKey } = this.transaction;
+    return answer.catch((error: unknown) => {
+      throw ending.explainRefusal(error, firstKey) ?? error;
+    });
+  }
+
+  watchStream(stream: Readable): void {
+    this.guard?.watch(stream);
+  }
+
+  /**
+   * Runs a statement or a begin of a runner that has a transaction. That gets the settings of its own transaction inside the callback of
+   * another, unless both have this runner.
+   */
+  throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
+    const { level } = this.transaction;
+    return level === own || this.runnerAt(level) === runner ? work() : throughHandle(own, level, work);
+  }
+
+  /** The runner that subscribers see for work in a level. Inside a runner's transaction it is that runner, whose rollback undoes the work. */
+  runnerAt(level: Level): Runner {
+    for (let each: Level | undefined = level; this.owners && each !== undefined; each = each.parent) {
+      const owner = each.state === 'open' ? this.owners.get(each) : undefined;
+      if (owner !== undefined) return owner;
+    }
+    return this.runner;
+  }
+
+  private isInCall(runner: Runner): boolean {
+    return isJoined(runner) || this.transaction.frame?.joinsAllQueries === true;
+  }
+
+  /** Tells an event of a nested transaction, in its savepoint if that is given. */
+  private tellNested(
+    runner: Runner,
+    event: SubscriberEvent,
+    level?: Level,
+    broadcast = (): Promise<void> => runner.broadcaster.broadcast(event),
+  ): Promise<void> {
+    const isInCall = this.isInCall(runner);
+    const tell = (): Promise<void> =>
+      isInCall ? this.hookSettings.tellInner(event, broadcast) : broadcast();
+    return level === undefined ? tell() : this.transaction.enter(tell, false, level);
+  }
+
+  /**
+   * Begins a savepoint for a nested transaction of the application, and tells the subscribers as TypeORM does.
+   *
+   * @param onBegun - called before the subscribers hear that it has begun.
+   */
+  async beginNested(
+    runner: Runner,
+    isolation: unknown,
+    around: Level,
+    isManual = false,
+    onBegun?: (level: Level) => void,
+  ): Promise<Level | undefined> {
+    if (this.transaction.isOpen) {
+      if (typeof isolation === 'string') await checkIsolationName(this.source.dataSource, isolation);
+      this.checkIsolation(isolation);
+      await this.tellNested(runner, 'BeforeTransactionStart');
+    }
+    const level = await this.transaction.begin(isManual, around);
+    if (level === undefined) return undefined;
+    onBegun?.(level);
+    try {
+      if (level.ownsSettings) this.noteScope?.(level, isolation);
+      await this.tellNested(runner, 'AfterTransactionStart', level);
+      if (level.ownsSettings && this.isInCall(runner) && this.needsStartWrapper)
+        await this.tellNested(runner, 'AfterTransactionStart', level, () =>
+          onStandIn(this, runner, (standIn) => standIn.startTransaction()),
+        );
+    } catch (error) {
+      await this.rollBackNested(runner, level);
+      throw error;
+    }
+    return level;
+  }
+
+  /** @param tell - replaces the event after the end */
+  async commitNested(runner: Runner, level: Level, tell?: TellEnd): Promise<void> {
+    await this.tellNested(runner, 'BeforeTransactionCommit', level);
+    await this.transaction.release(level);
+    const event = 'AfterTransactionCommit';
+    await this.tellNested(runner, event, undefined, tell && (() => tell(event)));
+  }
+
+  async rollBackNested(runner: Runner, level: Level, tell?: TellEnd): Promise<void> {
+    if (level.state !== 'open') return;
+    await this.tellNested(runner, 'BeforeTransactionRollback', level).finally(() =>
+      this.transaction.undo(level),
+    );
+    const event = 'AfterTransactionRollback';
+    await this.tellNested(runner, event, undefined, tell && (() => tell(event)));
+  }
+
+  /** Puts off the event of a joined runner's outermost commit until the transaction has ended. */
+  tellAtEnd(commit: RunnerCommit, depth = 1): void {
+    const { hasEvents, hookSettings } = this;
+    this.pendingEnds ??= new PendingEnds(() => hasEvents && !hookSettings.hasSessionSettings);
+    this.pendingEnds.add(commit, depth);
+  }
+
+  protected checkIsolation(isolation: unknown): void {
+    refuseStricterIsolation(isolation, undefined, undefined, this.family === 'mysql');
+  }
+}
+
+/** Runs a read between the begin and the end of a read-only transaction, on a connection that has none. */
+export async function readOnlyOn<T>(
+  send: (sql: string) => Promise<unknown>,
+  read: () => Promise<T>,
+): Promise<T> {
+  await send('START TRANSACTION READ ONLY');
+  // It fails only with the connection, and the read has the better error then.
+  return read().finally(() => send('ROLLBACK').catch(() => undefined));
+}
+
+/** Reads a stream into memory, so that its connection is free again. */
+export async function buffered(stream: Promise<Readable>): Promise<Readable> {
+  return Readable.from(await (await stream).toArray());
+}
+
+export function isRunnerLink(link: Link): link is RunnerLink {
+  return link.kind === 'runner';
+}
+
+/** The link of a transaction that is known to be one of TypeORM on PostgreSQL, MySQL or MariaDB. */
+export function runnerLinkOf({ link }: Transaction): RunnerLink {
+  if (isRunnerLink(link)) return link;
+  throw new TypeError('This transaction has no query runner.');
+}

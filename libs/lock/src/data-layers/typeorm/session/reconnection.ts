@@ -1,0 +1,86 @@
+import { hasCode } from '../../../sql/failures.js';
+import { hasRows } from '../../../sql/script.js';
+import { POLL_INTERVAL_MS, type PooledConnection } from '../pool/pooled-connection.js';
+import type { LockDatabase } from './lock-database.js';
+import { AnswerTimeout, pause, type WaitLimit } from '../internals/wait-limit.js';
+import { poolSizeOf } from '../internals/pools.js';
+import { listenToLogins } from '../internals/private-members.js';
+
+/** The errors of PostgreSQL, and of MySQL and MariaDB, on a server that has become a replica. */
+const READ_ONLY = ['25006', 1290, 1792, 1836, 3989];
+
+/** When each connection of a pool was opened. Noted from the first stale one on. */
+const loginTimes = new WeakMap<object, number>();
+
+/**
+ * The further tries of a call that found its connection dead, or on a former primary, before its method began.
+ *
+ * The pool is the application's, and its other idle connections are likely stale too. So the call drops one after the other, until it
+ * has tried one that was opened after its first failure. It does so even with `waitTime: 0`, and a lock that an earlier try took
+ * doesn't block the next.
+ *
+ * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call
+ *   fails after `connectTimeout` without another try, and the connection leaves the pool.
+ * - A call inside an open transaction gets no further try, because that transaction is lost.
+ * - With `quorumLock()` or `memoryLock()`, a call writes no fence, so it doesn't notice a read-only former primary. Its method fails at
+ *   the first write, and the connection stays in the pool.
+ */
+export class Reconnection {
+  /** When the call found the first stale connection. */
+  private since = Infinity;
+  private dropped = 0;
+  /** The tag of a broken connection. The server may have granted its try, and not know yet that it is broken. */
+  private orphan: string | undefined;
+
+  constructor(
+    private readonly database: LockDatabase,
+    private readonly wait: WaitLimit,
+  ) {}
+
+  /**
+   * Undoes a try that has failed. Resolves to whether its connection was stale, and the call tries another.
+   *
+   * A connection also looks stale if a proxy or PostgreSQL's `transaction_timeout` ends it while the call waits for its lock. The call then
+   * waits again. If a connection that was opened since then ends too, the call fails with `LockUnavailableError`.
+   */
+  async undo(connection: PooledConnection, error: unknown): Promise<boolean> {
+    const { database, wait } = this;
+    const mayRetry =
+      (loginTimes.get(connection.driverConnection as object) ?? -Infinity) < this.since &&
+      this.dropped < poolSizeOf(database.record.dataSource) &&
+      wait.leftToReach > 0 &&
+      // A silent server gets no second try.
+      !(error instanceof AnswerTimeout) &&
+      database.dialect.failureOf(error) === 'unavailable';
+    if (mayRetry && READ_ONLY.some((code) => hasCode(error, code)))
+      connection.destroy('the server is read-only');
+    await connection.undo();
+    if (!mayRetry || connection.endReason === undefined) return false;
+    listenToLogins(database.record.dataSource, noteLogin);
+    this.since = Math.min(this.since, performance.now());
+    this.dropped += 1;
+    this.orphan ??= connection.tag;
+    return true;
+  }
+
+  /** Ends what the server has left of the last try, which would keep the call from its own lock. */
+  async endOrphan(connection: PooledConnection): Promise<void> {
+    const { orphan, wait } = this;
+    if (orphan === undefined) return;
+    const { dialect } = this.database;
+    // The session may end by itself meanwhile.
+    const end = (): Promise<boolean> =>
+      connection
+        .run(dialect.oversight.endOrphan(orphan), wait.leftToReach, wait)
+        .then(hasRows, (error: unknown) => {
+          if (dialect.isRefusal(error)) return false;
+          throw error;
+        });
+    while ((await end()) && wait.leftToReach > 0) await pause(POLL_INTERVAL_MS, wait);
+    this.orphan = undefined;
+  }
+}
+
+function noteLogin(connection: object): void {
+  loginTimes.set(connection, performance.now());
+}

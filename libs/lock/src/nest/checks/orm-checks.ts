@@ -1,0 +1,74 @@
+/** Finds the ORMs and clients other than TypeORM among the providers. Call these functions after the data layers are made. */
+import type { ModulesContainer } from '@nestjs/core';
+import { transactionOf } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { OPTIONAL_PACKAGES } from '../../contracts/options/optional-packages.js';
+import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import { watchClientsOf } from '../../data-layers/known-clients.js';
+import { identityOfMikroOrm, isMikroOrm } from '../../data-layers/mikro-orm/mikro-orm-context.js';
+import { identityOfSequelize, isSequelize } from '../../data-layers/sequelize/sequelize-context.js';
+import { layerSourceOf } from '../../transactions/layers/layer-observer.js';
+import type { LockModuleOptions } from '../setup/lock-module-options.js';
+import { checkSetUp } from './mikro-orm-check.js';
+
+/** Makes their statements pass the guards, and a lock inside their transactions last until the commit. */
+export function watchOtherOrms(modules: ModulesContainer, { integrations }: LockModuleOptions): void {
+  for (const instance of instancesOf(modules)) watchClientsOf(instance, integrations);
+}
+
+export interface OrmFindings {
+  /** For the log. */
+  readonly notes: readonly string[];
+  /** Set if a lock needs the option `transaction`: the rest of a sentence that begins with its name. */
+  readonly whyChoose: string | undefined;
+}
+
+/** @throws {LockConfigurationError} a locked method could lose updates, or announce rows before their commit. */
+export function checkOtherOrms(
+  modules: ModulesContainer,
+  { integrations, defaults }: LockModuleOptions,
+  methods: readonly LockedMethod[],
+): OrmFindings {
+  const instances = instancesOf(modules);
+  const mikroOrms = integrations?.mikroOrm === false ? [] : instances.filter(isMikroOrm);
+  const sequelizes = instances
+    .filter(isSequelize)
+    .flatMap((orm) => layerSourceOf(identityOfSequelize(orm)) ?? []);
+  const wishes = methods.map(({ options }) =>
+    transactionOf(options.transaction ?? defaults?.transaction, defaults),
+  );
+  const hasTransactions = wishes.some(Boolean);
+  let hasLayer = false;
+  for (const orm of mikroOrms) {
+    const source = layerSourceOf(identityOfMikroOrm(orm));
+    if (source !== undefined) checkSetUp(modules, orm, source, hasTransactions);
+    hasLayer ||= source !== undefined;
+  }
+  if (hasTransactions) for (const source of sequelizes) source.checkCall?.();
+  const whyChoose = mikroOrms.length > 0 ? whyMikroOrmNeedsChoice(hasLayer) : undefined;
+  const silent = methods.filter((_, index) => wishes[index] === undefined).map(({ label }) => label);
+  if (whyChoose !== undefined && silent.length > 0)
+    throw new LockConfigurationError(`${silent.join(', ')} ${whyChoose}`);
+  return { notes: sequelizes.length > 0 ? [WRAPPED] : [], whyChoose };
+}
+
+function instancesOf(modules: ModulesContainer): readonly unknown[] {
+  return [...modules.values()].flatMap(({ providers }) =>
+    [...providers.values()].map(({ instance }): unknown => instance),
+  );
+}
+
+function whyMikroOrmNeedsChoice(hasLayer: boolean): string {
+  const layer = hasLayer
+    ? ''
+    : `, and transactions: mikroOrmTransactions() to LockModule.forRoot. That needs MikroORM ${OPTIONAL_PACKAGES['@mikro-orm/core'].works}`;
+  return (
+    'can lose updates with MikroORM: the identity map answers a read inside the lock with an entity that was read before, and a later ' +
+    `flush comes after the release. Add transaction: true to the lock${layer}. ` +
+    'If the method uses no entities, write transaction: false. See docs/orms/mikro-orm.md.'
+  );
+}
+
+const WRAPPED =
+  'sequelizeTransactions() has wrapped query() and transaction() of its Sequelize instance, so that the queries of a locked method ' +
+  'join its transaction: see docs/reference/integrations.md.';

@@ -1,0 +1,31 @@
+import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
+import { resourceOf } from '../../contracts/keys/lock-key.js';
+import { checkRowHold, type RowStrategy } from '../../core/call/call-keys.js';
+import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
+import type { LockedMethod } from '../../core/decorators/lock-host.js';
+
+/**
+ * Returns warnings about keys that can never name a row of their mapped resource. No error, because the other methods work.
+ *
+ * @throws {LockConfigurationError} as {@link checkRowHold}.
+ */
+export function checkRowKeys(
+  strategies: LockStrategyProvider,
+  methods: readonly LockedMethod[],
+  defaults: LockDefaults | undefined,
+): readonly string[] {
+  return methods.flatMap(({ label, template, resources, options }) =>
+    (template?.split(', ') ?? []).flatMap((key) => {
+      const resource = resourceOf(key);
+      const name = resources.includes(resource)
+        ? strategies.nameForResource(resource, options.strategy)
+        : undefined;
+      if (name === undefined) return [];
+      const strategy: RowStrategy = strategies.get(name);
+      const { holdAtLeast, normalize } = resolveLockOptions(options, defaults);
+      if (holdAtLeast > 0 && normalize) checkRowHold(label, strategy, key);
+      const reason = strategy.whyNeverLocked?.(key);
+      return reason === undefined ? [] : `${label} can never lock "${key}": ${reason}`;
+    }),
+  );
+}

@@ -1,0 +1,48 @@
+/** The start refuses a lock without the option `transaction` where either answer could do harm in silence. */
+import { limitOf, transactionOf } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import { jobOf } from '../schedules/method-jobs.js';
+import { classOf, methodsOf, providedBy, type LockedApplication } from '../setup/locked-methods.js';
+import { OwnTransactions } from '../setup/strategy-transactions.js';
+
+/** @throws {LockConfigurationError} a method must say whether it has a transaction. */
+export function checkChoices(
+  { modules, options, strategies }: Pick<LockedApplication, 'modules' | 'options' | 'strategies'>,
+  methods: readonly LockedMethod[],
+): void {
+  if (options.transactions === undefined) return;
+  const own = new OwnTransactions(options, strategies);
+  const refuse = (suspects: readonly LockedMethod[], why: string): void => {
+    const silent = suspects.filter(
+      ({ options: { transaction, strategy }, resources }) =>
+        transaction === undefined && !own.mayCover(resources, { strategy, transaction: true }),
+    );
+    if (silent.length > 0)
+      throw new LockConfigurationError(`${[...new Set(silent.map(({ label }) => label))].join(', ')} ${why}`);
+  };
+  const byDefault = transactionOf(options.defaults?.transaction, options.defaults);
+  if (byDefault === undefined) refuse(methods.filter(guardsRows), UNFENCED);
+  else if (byDefault !== false) refuse([...providedBy(modules)].flatMap(jobsOf), WHOLE_JOB);
+}
+
+/** A job has steps with their own transactions, and a lock with several holders guards no row. */
+function guardsRows({ options }: LockedMethod): boolean {
+  return Reflect.get(options, 'whenBusy') !== 'skip' && limitOf(options) === undefined;
+}
+
+function jobsOf(provided: object): readonly LockedMethod[] {
+  // No scheduler runs a provider that is made per request.
+  if (typeof provided === 'function') return [];
+  return methodsOf(classOf(provided)).flatMap(({ propertyKey }) => jobOf(provided, propertyKey)?.lock ?? []);
+}
+
+const UNFENCED =
+  'must say whether to run in a transaction, because LockModule has transactions. Without one, a call that loses its lock can ' +
+  'overwrite newer data. Give a short write transaction: true, which a throw rolls back. Give transaction: false to long work, and to ' +
+  'a method that writes nothing. To keep all such methods without one, write defaults: { transaction: false }.';
+
+const WHOLE_JOB =
+  'must say whether the whole job is one transaction, because the defaults of LockModule ask for one. A throw would then undo its ' +
+  'finished steps, and their locks would last until its end. Give the job transaction: false, and lock each step. Give a short job ' +
+  'transaction: true.';

@@ -1,0 +1,68 @@
+/**
+ * What the library wraps for locked handlers of events. An application without such a handler gets neither patch. They belong to no
+ * ORM, so the option `integrations` doesn't switch them off.
+ *
+ * | what                                    | why                                                                            |
+ * | --------------------------------------- | ------------------------------------------------------------------------------ |
+ * | `close` of each microservice's server   | No hook tells when a consumer closes, and a user's transport has no `status`   |
+ * | a locked gateway hook or queue listener | A decorator above the lock makes a new promise, which the emitter never catches |
+ *
+ * `event-emitters.ts` and `../queues` wrap the emitters and queues among the providers.
+ */
+import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
+import type { Observable } from 'rxjs';
+import { wrapMethod } from '../../utils/wrap-method.js';
+import { copyFunctionMetadata } from '../../core/decorators/distributed-lock.decorator.js';
+import { eventSourceOf, withoutCrash } from '../../core/features/events/event-handlers.js';
+import { guardedMethods, methodsOf, wrappersOf } from '../setup/locked-methods.js';
+
+type Method = (this: unknown, ...args: unknown[]) => unknown;
+
+/** Calls a listener with the server of each microservice, also of later ones. An older Nest doesn't list its servers. */
+export function onEachServer(modules: ModulesContainer, listener: (server: { close: Method }) => void): void {
+  const registry = modules as { getRpcTargetRegistry?(): Observable<{ close: Method }> };
+  registry.getRpcTargetRegistry?.().subscribe(listener);
+}
+
+/** Tells the shut-down whether the application still fetches the events of a broker. */
+export class Consumers {
+  private readonly isOpen = new Map<object, boolean>();
+  private hasHandler = false;
+
+  /** An older Nest doesn't list its servers. It closes them last, so they count as open. */
+  get isAnyOpen(): boolean {
+    return this.hasHandler && (this.isOpen.size === 0 || [...this.isOpen.values()].includes(true));
+  }
+
+  watch(modules: ModulesContainer): void {
+    const scanner = new MetadataScanner();
+    this.hasHandler = [...modules.values()]
+      .flatMap(({ controllers }) => [...controllers.values()])
+      .map(({ metatype }) => (metatype?.prototype ?? {}) as object)
+      .some((prototype) =>
+        scanner.getAllMethodNames(prototype).some((name) => eventSourceOf(prototype, name) === 'broker'),
+      );
+    if (!this.hasHandler) return;
+    onEachServer(modules, (server) => {
+      this.isOpen.set(server, true);
+      wrapMethod(server, 'close', (close, args) => (this.isOpen.set(server, false), close(...args)));
+    });
+  }
+}
+
+/** Must be called before Nest binds the gateways, which is before `onModuleInit`. */
+export function guardUncaughtHandlers(modules: ModulesContainer): void {
+  for (const { metatype } of wrappersOf(modules)) {
+    for (const { propertyKey } of methodsOf(metatype)) {
+      const prototype = metatype?.prototype as Record<string | symbol, Method>;
+      const [method, source] = [prototype[propertyKey], eventSourceOf(prototype, propertyKey)];
+      if ((source !== 'gateway' && source !== 'queue') || guardedMethods.has(method)) continue;
+      const value: Method = function (...args) {
+        return withoutCrash(Promise.resolve(method.apply(this, args)));
+      };
+      copyFunctionMetadata(method, value);
+      guardedMethods.set(value, Object.hasOwn(prototype, propertyKey) ? method : undefined);
+      Reflect.defineProperty(prototype, propertyKey, { value, configurable: true, writable: true });
+    }
+  }
+}

@@ -1,0 +1,42 @@
+/**
+ * One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick.
+ *
+ * Every job with `@Cron` or `@Interval` gets the warning, even with `oncePerTick: false`.
+ */
+import { hostname } from 'node:os';
+import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { Logger } from '../../../utils/logger.js';
+import { OVERDUE_AFTER_MS } from '../../../core/features/jobs/job-status.js';
+import { duration } from '../../../observe/watch/model/formatting.js';
+import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
+
+/** The run of one tick, which begins now. */
+export interface JobRun {
+  readonly label: string;
+  readonly tick: number;
+  readonly schedule: Schedule | undefined;
+  readonly holdAtMost: number | undefined;
+}
+
+/** When the run makes its job overdue. Undefined without a next tick, and with `holdAtMost`, which ends the lock of a run that hangs. */
+export function overdueTimeOf({ tick, schedule, holdAtMost }: JobRun): number | undefined {
+  const next = holdAtMost === undefined ? nextTickOf(schedule, tick) : null;
+  return next === null ? undefined : next.at + OVERDUE_AFTER_MS;
+}
+
+/** The caller clears the timer when the run ends. */
+export function planHangWarning(run: JobRun, overdueAt = overdueTimeOf(run)): NodeJS.Timeout | undefined {
+  const startedAt = Date.now();
+  const limit = overdueAt === undefined ? run.holdAtMost : overdueAt - startedAt;
+  if (limit === undefined) return undefined;
+  const verdict =
+    overdueAt === undefined
+      ? "That is the job's holdAtMost."
+      : 'The job is overdue, and skips its ticks until the run ends. If runs may outlast ticks, set holdAtMost: then only that limit counts.';
+  const warn = (): void =>
+    new Logger('DistributedLock').warn(
+      `${run.label} is still running its tick of ${new Date(run.tick).toISOString()} on ${hostname()} (process ${process.pid}), ` +
+        `after ${duration(Date.now() - startedAt)}. ${verdict} holdAtMost ends the lock, so it must be far above the longest run.`,
+    );
+  return setTimeout(warn, Math.min(limit, LONGEST_TIMER)).unref();
+}

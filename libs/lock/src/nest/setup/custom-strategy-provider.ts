@@ -1,0 +1,49 @@
+/** What an application provides in place of `LockStrategyProvider`. */
+import type { ModulesContainer } from '@nestjs/core';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { unbound } from '../../utils/provider-proxies.js';
+import {
+  type LockStrategies,
+  LockStrategyProvider,
+  STRATEGY_PROVIDER,
+} from '../../core/execution/lock-strategy.provider.js';
+
+/** Makes a whole provider of an object that has nothing but `nameFor`. */
+export function completeProvider(
+  given: LockStrategyProvider | Pick<LockStrategyProvider, 'nameFor'>,
+  strategies: LockStrategies,
+): LockStrategyProvider {
+  if ('nameForResource' in given) return given;
+  return Object.assign(new LockStrategyProvider(strategies), { nameFor: given.nameFor.bind(given) });
+}
+
+/**
+ * Nest gives `LockModule` its own provider, whatever other modules provide. Their keys would get the default strategy, which may lock
+ * in memory only.
+ *
+ * @throws {LockConfigurationError} another module has a provider with a rule of its own.
+ */
+export function checkNoIgnoredProvider(modules: ModulesContainer): void {
+  const all = [...modules.values()];
+  const lockModule = all.find(({ providers }) => providers.has(STRATEGY_PROVIDER));
+  // A replacement may lead to another module's provider, as with `useExisting`.
+  if (lockModule?.providers.get(LockStrategyProvider)?.metatype !== LockStrategyProvider) return;
+  const owner = all.find(({ providers }) =>
+    [...providers].some(
+      ([token, { metatype, instance }]) =>
+        (token === LockStrategyProvider || metatype?.prototype instanceof LockStrategyProvider) &&
+        hasOwnRule(instance),
+    ),
+  );
+  if (owner === undefined) return;
+  throw new LockConfigurationError(
+    `${owner.name} provides a LockStrategyProvider, which no lock would use, because it is outside LockModule. Remove the provider, or move it to ` +
+      "LockModule's extraProviders: [{ provide: LockStrategyProvider, useClass: … }]. If that moves keys to another " +
+      "strategy, stop all servers first, because old and new servers would not see each other's locks.",
+  );
+}
+
+function hasOwnRule(instance: unknown): boolean {
+  const nameFor = unbound(Object(instance) as Partial<LockStrategyProvider>, 'nameFor');
+  return nameFor !== undefined && nameFor !== LockStrategyProvider.prototype.nameFor;
+}

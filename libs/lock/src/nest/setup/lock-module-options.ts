@@ -1,0 +1,342 @@
+import { ConfigurableModuleBuilder, type Provider } from '@nestjs/common';
+import type { ModulesContainer } from '@nestjs/core';
+import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
+import { metadataOf } from '../../contracts/internal/factory-metadata.js';
+import { unbound } from '../../utils/provider-proxies.js';
+import type { LockIntegrations } from '../../contracts/integrations.js';
+import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/options/known-options.js';
+import {
+  readLockDefaults,
+  readOptionalDuration,
+  transactionOf,
+  type ApplicationDefaults,
+  type LockDefaults,
+} from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import type { LockInstrumentation } from '../../contracts/lock-events.js';
+import { DEFAULT_STRATEGY } from '../../core/execution/lock-strategy.provider.js';
+import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
+import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
+import {
+  fromText,
+  isUnset,
+  valueOf,
+  withGettersOf,
+  type Settings,
+} from '../../contracts/options/settings.js';
+import { missingUnits, strayQuotes } from '../../contracts/options/option-warnings.js';
+import { dataSourceTest } from './data-source-names.js';
+
+/**
+ * The options of `LockModule.forRoot`.
+ *
+ * @publicApi
+ */
+export interface LockModuleOptions {
+  /** The strategy of all keys without another one. It is required, unless `strategies` has one named `default`. */
+  readonly strategy?: LockStrategyFactory;
+  /**
+   * More strategies by name. A method names one in its `strategy` option, or a strategy names first segments of keys in its
+   * `resources` option.
+   */
+  readonly strategies?: Readonly<Record<string, LockStrategyFactory>>;
+  /** Runs the methods with `transaction: true`: `typeormTransactions()`, or the data layer of another ORM. */
+  readonly transactions?: LockTransactionsFactory;
+  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  readonly integrations?: LockIntegrations;
+  /** Traces and measures every lock: `openTelemetry()`. */
+  readonly instrumentation?: LockInstrumentation;
+  /** Options of every lock, unless its method sets them. */
+  readonly defaults?: LockDefaults;
+  /** The HTTP answers to errors of locks. */
+  readonly http?: LockHttpOptions;
+  /**
+   * How long a shut-down waits for holders, in milliseconds.
+   *
+   * @defaultValue 10000
+   */
+  readonly shutdownTimeout?: number;
+}
+
+/**
+ * {@link LockModuleOptions} whose numbers and switches may also be text.
+ *
+ * @publicApi
+ */
+export interface LockModuleSettings extends Settings<
+  Omit<LockModuleOptions, 'defaults' | 'http' | 'integrations'>
+> {
+  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  readonly integrations?: Settings<LockIntegrations>;
+  /** Options of every lock, unless its method sets them. */
+  readonly defaults?: Settings<LockDefaults>;
+  /** The HTTP answers to errors of locks. */
+  readonly http?: Settings<LockHttpOptions>;
+}
+
+/**
+ * Makes the options for `LockModule.forRootAsync({ useClass })` or `useExisting`.
+ *
+ * @publicApi
+ */
+export interface LockModuleOptionsFactory {
+  createLockOptions(): LockModuleSettings | Promise<LockModuleSettings>;
+}
+
+/** A further option of `forRoot` and `forRootAsync`, about the module itself. */
+export interface LockModuleExtras {
+  /**
+   * Whether every module of the application can use locks without importing `LockModule`.
+   *
+   * @defaultValue true
+   */
+  isGlobal?: boolean;
+  /**
+   * Providers that become part of `LockModule`, such as `{ provide: LockStrategyProvider, useClass: ByTenant }`. They can inject
+   * the singletons that the `imports` of `forRootAsync` export.
+   */
+  extraProviders?: Provider[];
+}
+
+export const { ConfigurableModuleClass, MODULE_OPTIONS_TOKEN, OPTIONS_TYPE, ASYNC_OPTIONS_TYPE } =
+  new ConfigurableModuleBuilder<LockModuleSettings>({
+    // Nest prints this text when an application imports the bare module.
+    optionsInjectionToken:
+      'the options of LockModule (import LockModule.forRoot({ strategy }) instead of LockModule)',
+  })
+    .setClassMethodName('forRoot')
+    .setFactoryMethodName('createLockOptions')
+    .setExtras<Settings<Pick<LockModuleExtras, 'isGlobal'>> & Omit<LockModuleExtras, 'isGlobal'>>(
+      { isGlobal: true, extraProviders: [] },
+      (definition, { isGlobal, extraProviders = [] }) => ({
+        ...definition,
+        global: readIsGlobal(isGlobal),
+        providers: [...(definition.providers ?? []), ...extraProviders],
+      }),
+    )
+    .build();
+
+function readIsGlobal(given: unknown): boolean {
+  if (isUnset(given)) return true;
+  const isGlobal = valueOf(given, 'boolean');
+  if (typeof isGlobal !== 'string') return Boolean(isGlobal);
+  throw new LockConfigurationError(`LockModule: isGlobal must be true or false, got '${isGlobal}'.`);
+}
+
+const OPTIONS: OptionNames<LockModuleOptions> = {
+  strategy: true,
+  strategies: true,
+  transactions: true,
+  integrations: true,
+  defaults: true,
+  instrumentation: true,
+  http: true,
+  shutdownTimeout: true,
+};
+
+/**
+ * Returns the options with their text read, if they can work.
+ *
+ * @param modules - those of the application, for the names of its data sources
+ * @throws {LockConfigurationError} an option is unknown or has a value that can't work.
+ */
+export function checkModuleOptions(
+  options: LockModuleSettings,
+  modules?: ModulesContainer,
+  where = 'LockModule.forRoot',
+): LockModuleOptions {
+  if (typeof options !== 'object' || options === null) {
+    throw new LockConfigurationError(
+      `${where}: the options must be an object, got ${options === null ? 'null' : typeof options}. ` +
+        'Write { strategy: redisLock({ … }) }, or return that from the factory of forRootAsync.',
+    );
+  }
+  checkKnownOptions(
+    where,
+    options,
+    OPTIONS,
+    'waitTime, ttl and their like belong in defaults',
+    usageOf(where),
+  );
+  const strategy = unbound(options, 'strategy');
+  checkFactory(strategy, `${where}: strategy`);
+  checkFactory(options.transactions, `${where}: transactions`);
+  const { strategies = {} } = options;
+  for (const [name, factory] of Object.entries(strategies)) {
+    checkFactory(factory, `${where}: strategies.${name}`);
+    if (factory === undefined) throw notAFactory(factory, `${where}: strategies.${name}`);
+  }
+  checkDefaultStrategy(options, where);
+  const shutdownTimeout = readOptionalDuration(where, 'shutdownTimeout', options.shutdownTimeout);
+  const http = ifGiven(options.http, (given) => readHttpOptions(given, `${where}({ http })`));
+  const integrations = ifGiven(options.integrations, (given) =>
+    readIntegrations(given, `${where}({ integrations })`),
+  );
+  const defaults = ifGiven(options.defaults, (given) => readLockDefaults(given, `${where}({ defaults })`));
+  const hasTransactions =
+    options.transactions !== undefined ||
+    [strategy, ...Object.values(strategies)].some((each) => each && metadataOf(each).transactions);
+  if (transactionOf(defaults?.transaction) && !hasTransactions) {
+    throw new LockConfigurationError(
+      `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,
+    );
+  }
+  // Not a spread, because the options may be an instance of a class with getters.
+  const { transactions, instrumentation } = options;
+  if (typeof instrumentation === 'function' && !('wait' in instrumentation)) {
+    throw new LockConfigurationError(
+      `${where}: instrumentation must be what openTelemetry() returns, but got a function. Call it.`,
+    );
+  }
+  return {
+    strategy,
+    strategies,
+    transactions,
+    integrations,
+    // `isEnabled && openTelemetry()` may be false.
+    instrumentation: instrumentation || undefined,
+    defaults: transactions && modules ? withDataSources(defaults, modules) : defaults,
+    http,
+    shutdownTimeout,
+  };
+}
+
+/** The warnings of options that have been checked. It takes them as the user wrote them. */
+export function moduleOptionWarnings(written: LockModuleSettings, where: string): readonly string[] {
+  const factories = [unbound(written, 'strategy') ?? [], Object.values(written.strategies ?? {})].flat();
+  const resources = factories.flatMap((factory) => metadataOf(factory).resources ?? []);
+  const retryAfter = Number(valueOf(written.http?.retryAfter, 'number'));
+  const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
+  return [
+    ...(retryAfter >= 1_000 ? [inSeconds] : []),
+    // No other name is read, because the options may be an instance of a class with further getters.
+    ...missingUnits(where, { shutdownTimeout: written.shutdownTimeout }),
+    ...missingUnits(`${where}({ defaults })`, written.defaults),
+    ...strayQuotes(`A strategy of ${where}`, { resources }),
+  ];
+}
+
+/** @throws {LockConfigurationError} Nest's `forRoot` wouldn't copy an option. */
+export function checkCopiedOptions(given: object | null): void {
+  const copied = Object.keys(given ?? {});
+  const names = Object.keys(OPTIONS).filter((name) => name in (given ?? {}) && !copied.includes(name));
+  if (names.length === 0) return;
+  throw new LockConfigurationError(
+    `LockModule.forRoot can't read ${names.join(', ')} of its options, because Nest copies no getter or method of a class. ` +
+      'Pass a plain object, or write LockModule.forRootAsync({ useFactory: () => options }).',
+  );
+}
+
+export function usageOf(where: string): Usage {
+  return {
+    call: `Write ${where}({ strategy })`,
+    connection: `The address of the store goes into its strategy: ${where}({ strategy: redisLock({ url }) })`,
+  };
+}
+
+function withDataSources(defaults: LockDefaults = {}, modules: ModulesContainer): ApplicationDefaults {
+  return withGettersOf(defaults, { ...defaults, isDataSource: dataSourceTest(modules) });
+}
+
+function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {
+  if (Array.isArray(given))
+    throw new LockConfigurationError(`${where}: write an object such as { typeorm: false }, not an array.`);
+  checkKnownOptions(
+    where,
+    given,
+    { typeorm: true, cls: true, mikroOrm: true, sequelize: true, clients: true, bullmq: true },
+    '',
+  );
+  const integrations = fromText<LockIntegrations>(given, {
+    typeorm: 'boolean',
+    cls: 'boolean',
+    mikroOrm: 'boolean',
+    sequelize: 'boolean',
+    clients: 'boolean',
+    bullmq: 'boolean',
+  });
+  for (const [name, value] of Object.entries<unknown>({ ...integrations })) {
+    if (value === undefined || typeof value === 'boolean') continue;
+    const got = typeof value === 'string' ? `'${value}'` : value === null ? 'null' : `a ${typeof value}`;
+    throw new LockConfigurationError(`${where}: ${name} must be true or false, got ${got}.`);
+  }
+  return integrations;
+}
+
+function ifGiven<Given, Read>(given: Given | undefined, read: (given: Given) => Read): Read | undefined {
+  return given === undefined ? undefined : read(given);
+}
+
+const ASYNC_OPTIONS: OptionNames<typeof ASYNC_OPTIONS_TYPE> = {
+  imports: true,
+  inject: true,
+  useFactory: true,
+  useClass: true,
+  useExisting: true,
+  provideInjectionTokensFrom: true,
+  isGlobal: true,
+  extraProviders: true,
+};
+
+/** @throws {LockConfigurationError} nothing makes the options, or one would be ignored. */
+export function checkAsyncOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
+  if (!(options?.useFactory ?? options?.useClass ?? options?.useExisting)) {
+    throw new LockConfigurationError(
+      'LockModule.forRootAsync needs useFactory, useClass or useExisting. Write { useFactory: () => ({ strategy }) }, or use forRoot.',
+    );
+  }
+  // Nest drops what it doesn't know.
+  const ignored = Object.keys(options).filter((name) => !Object.hasOwn(ASYNC_OPTIONS, name));
+  if (ignored.length === 0) return;
+  throw new LockConfigurationError(
+    `LockModule.forRootAsync has no option ${ignored.join(', ')}. Return options such as strategy and defaults from ` +
+      'its factory: LockModule.forRootAsync({ useFactory: () => ({ strategy: … }) }). Its own options are ' +
+      `${Object.keys(ASYNC_OPTIONS).join(', ')}.`,
+  );
+}
+
+/** All strategies by name, the default one included. The options must have been checked. */
+export function strategyFactories(options: LockModuleOptions): Readonly<Record<string, LockStrategyFactory>> {
+  const { strategies = {} } = options;
+  const strategy = unbound(options, 'strategy');
+  return strategy === undefined ? strategies : { [DEFAULT_STRATEGY]: strategy, ...strategies };
+}
+
+function checkDefaultStrategy({ strategy, strategies = {} }: LockModuleSettings, where: string): void {
+  const named = Object.hasOwn(strategies, DEFAULT_STRATEGY);
+  if (named && strategy !== undefined) {
+    throw new LockConfigurationError(
+      `${where}: strategy and strategies.${DEFAULT_STRATEGY} are the same place. Give one of them.`,
+    );
+  }
+  if (named || strategy !== undefined) return;
+  const others = Object.keys(strategies).join(', ');
+  throw new LockConfigurationError(
+    `${where}: ${others ? `strategies has ${others}, but no strategy is the default` : 'strategy is missing or undefined'}. ` +
+      'Write strategy: redisLock({ url }), sqlLock({ url }) or typeormLock(). For a single process, write strategy: memoryLock().',
+  );
+}
+
+function checkFactory(factory: unknown, name: string): void {
+  if (factory !== undefined && (typeof factory !== 'function' || isClass(factory)))
+    throw notAFactory(factory, name);
+}
+
+function isClass(factory: object): boolean {
+  return Object.getOwnPropertyDescriptor(factory, 'prototype')?.writable === false;
+}
+
+function notAFactory(got: unknown, name: string): LockConfigurationError {
+  const what =
+    typeof got === 'function'
+      ? `the class ${got.name}`
+      : typeof got === 'object' && got !== null
+        ? 'an object'
+        : typeof got === 'string'
+          ? 'a string'
+          : String(got);
+  return new LockConfigurationError(
+    `${name} must be what memoryLock(), redisLock({ … }) and their like return, a function, but got ${what}. ` +
+      'A strategy of your own is given as () => new MyStrategy(). memoryLock() holds in one process only.',
+  );
+}

@@ -1,0 +1,393 @@
+import type { ModulesContainer } from '@nestjs/core';
+import { checkLowerLocks } from '../../core/decorators/stacked-decorator-check.js';
+import { alwaysTransaction, isNeedlessOptOut } from '../../core/call/transaction-port.js';
+import { limitsMissing } from '../../core/execution/lock-acquirer.js';
+import { checkCombinations, resolveLockOptions } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { resourceOf } from '../../contracts/keys/lock-key.js';
+import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
+import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { missingUnits } from '../../contracts/options/option-warnings.js';
+import { eventSourceOf } from '../../core/features/events/event-handlers.js';
+import {
+  lockedMethodsOf,
+  setHost,
+  type LockHost,
+  type LockedMethod,
+  type LockedPlace,
+} from '../../core/decorators/lock-host.js';
+import { isLockInterceptor } from '../http/distributed-lock.interceptor.js';
+import { checkLockedRoutes } from '../http/locked-routes.js';
+import type { LockModuleOptions } from './lock-module-options.js';
+import { watchMade } from './lazy-transactions.js';
+import { OwnTransactions } from './strategy-transactions.js';
+import { checkSpellings } from './normalize-option-check.js';
+import { checkReturnedHandlers } from './ts-rest-check.js';
+
+/** The parts of an application that its locked methods need. */
+export interface LockedApplication {
+  readonly modules: ModulesContainer;
+  readonly host: LockHost;
+  readonly strategies: LockStrategyProvider;
+  readonly options: LockModuleOptions;
+  readonly globalInterceptors: readonly object[];
+}
+
+/** What the checks found. */
+export interface Findings {
+  readonly methods: readonly LockedMethod[];
+  /** The same locks by their methods and routes. */
+  readonly places: readonly LockedPlace[];
+  /** Whether one of the methods handles events. */
+  readonly hasEvents: boolean;
+  readonly warnings: readonly string[];
+  /** Data sources in which locked methods have transactions. Undefined is the default one. */
+  readonly dataSources: ReadonlySet<string | undefined>;
+  /** Those of them with fenced transactions. */
+  readonly fencedDataSources: ReadonlySet<string | undefined>;
+}
+
+/** A pause of the garbage collector or a slow network can outlast a shorter lease (milliseconds). */
+const SHORT_TTL = 1_000;
+
+/**
+ * Prepares the locked methods of all providers and controllers when the application starts. First it sets the host of
+ * objects that Nest did not make. Then it checks the methods.
+ *
+ * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the
+ * same resource.
+ */
+export function prepareLockedMethods(application: LockedApplication): Findings {
+  const classes = new Set<object>();
+  const inUse = new Set<LockedMethod>();
+  const eventHandlers = new Set<LockedMethod>();
+  const places: LockedPlace[] = [];
+  for (const instanceOrClass of providedBy(application.modules)) {
+    const owner = typeof instanceOrClass === 'function' ? instanceOrClass : classOf(instanceOrClass);
+    if (!isLockable(owner)) continue;
+    if (typeof instanceOrClass === 'object') giveHost(instanceOrClass, application.host);
+    for (const ancestor of lineageOf(owner)) classes.add(ancestor);
+    for (const method of methodsOf(owner)) {
+      inUse.add(method);
+      // The locks of an interceptor count with those of its route.
+      if (!isLockInterceptor(owner as object))
+        places.push([method.label, locksInOrder(owner, method.propertyKey)]);
+      if (eventSourceOf((owner as LockableClass).prototype ?? {}, method.propertyKey) !== undefined)
+        eventHandlers.add(method);
+    }
+  }
+  for (const provider of factoriesOf(application.modules)) hostWhatItMakes(provider, application);
+
+  const methods = [...inUse];
+  for (const method of methods) {
+    checkOptions(application, method);
+    checkLimits(application, method);
+  }
+  checkResources(application, methods);
+  checkBatchScopes(application.modules);
+  for (const each of classes) {
+    checkLowerLocks(each, eventHandlers, application.options.defaults);
+    checkReturnedHandlers(each);
+  }
+  const routes = {
+    globals: application.globalInterceptors,
+    hasTransaction: (lock: LockedMethod) => hasTransaction(application, lock),
+    locksInOrder,
+  };
+  const ofRoutes = [...wrappersOf(application.modules)].flatMap(({ metatype }) =>
+    checkLockedRoutes(metatype, routes),
+  );
+  const inRoutes = new Set(ofRoutes.flatMap(([, locks]) => locks));
+  const others = places.filter(([, [lock]]) => !inRoutes.has(lock));
+  const all = [...others, ...ofRoutes];
+  checkSpellings(all, application.strategies, application.options.defaults);
+  return {
+    methods,
+    places: all,
+    hasEvents: eventHandlers.size > 0,
+    warnings: [
+      ...[...classes].flatMap(lostLocks),
+      ...shortLeases(application, methods),
+      ...methods.flatMap(({ label, settings }) => missingUnits(label, settings)),
+    ],
+    dataSources: dataSourcesOf(application, methods),
+    fencedDataSources: dataSourcesOf(
+      application,
+      methods.filter((method) => isFenced(application, method)),
+    ),
+  };
+}
+
+/** All providers and controllers: their instances, or the classes of those that are made per request. */
+export function* providedBy(modules: ModulesContainer): Iterable<object> {
+  for (const wrapper of wrappersOf(modules)) {
+    const copies = wrapper.getStaticTransientInstances().map((copy): unknown => copy?.instance);
+    const instance: unknown = wrapper.isDependencyTreeStatic() ? wrapper.instance : wrapper.metatype;
+    for (const each of [instance, ...copies]) {
+      if ((typeof each === 'object' || typeof each === 'function') && each !== null) yield each;
+    }
+  }
+}
+
+type Wrapper = ReturnType<Module['providers']['get']> & object;
+type Module = ReturnType<ModulesContainer['get']> & object;
+
+export function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
+  for (const { providers, controllers, injectables } of modules.values()) {
+    yield* providers.values();
+    yield* controllers.values();
+    yield* injectables.values();
+  }
+}
+
+/** Factories that are called again after the start: per request, or per injection. */
+function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
+  for (const wrapper of wrappersOf(modules)) {
+    if (wrapper.isFactory && (wrapper.isTransient || !wrapper.isDependencyTreeStatic())) yield wrapper;
+  }
+}
+
+/** Sets the host of what a factory makes, because Nest injects nothing there. Nest calls the function in `metatype`. */
+function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication): void {
+  const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
+  provider.metatype = async (...dependencies: unknown[]) => {
+    const made: unknown = await factory(...dependencies);
+    if (typeof made === 'object' && made !== null && isLockable(classOf(made))) giveHost(made, host);
+    watchMade(made, options.integrations);
+    return made;
+  };
+}
+
+function isLockable(owner: unknown): boolean {
+  return lineageOf(owner).some((ancestor) => lockedMethodsOf(ancestor).length > 0);
+}
+
+export function classOf(instance: object): unknown {
+  return (Object.getPrototypeOf(instance) as object | null)?.constructor;
+}
+
+/** A class and its parents, the class first. */
+function lineageOf(owner: unknown): readonly LockableClass[] {
+  const lineage: LockableClass[] = [];
+  for (
+    let current = owner;
+    typeof current === 'function' && current !== Function.prototype;
+    current = Object.getPrototypeOf(current) as unknown
+  ) {
+    lineage.push(current);
+  }
+  return lineage;
+}
+
+/** The locked methods of a class and its parents, without those that an override with its own lock replaces. */
+export function methodsOf(owner: unknown): readonly LockedMethod[] {
+  const replaced = new Set<string | symbol>();
+  return lineageOf(owner).flatMap((ancestor) => {
+    const methods = lockedMethodsOf(ancestor).filter(({ propertyKey }) => !replaced.has(propertyKey));
+    for (const { propertyKey } of methods) {
+      if (!callsParent(ancestor, propertyKey)) replaced.add(propertyKey);
+    }
+    return methods;
+  });
+}
+
+/** The locks of one method in the order in which a call takes them: an override's before its parent's, and the top decorator's first. */
+function locksInOrder(owner: unknown, name: string | symbol): readonly LockedMethod[] {
+  const locks = methodsOf(owner).filter(({ propertyKey }) => propertyKey === name);
+  if (locks.length < 2) return locks;
+  return lineageOf(owner).flatMap((ancestor) =>
+    lockedMethodsOf(ancestor)
+      .filter((each) => locks.includes(each))
+      .toReversed(),
+  );
+}
+
+interface LockableClass {
+  readonly name: string;
+  readonly prototype: object | undefined;
+}
+
+/** Replaces an existing host too: a value may come from an application that was closed since. */
+function giveHost(instance: object, host: LockHost): void {
+  if (Object.isExtensible(instance)) setHost(instance, host);
+}
+
+function checkOptions({ strategies, options }: LockedApplication, method: LockedMethod): void {
+  const { strategy } = method.options;
+
+  const together = resolveLockOptions(method.options, options.defaults);
+  const { transaction } = together;
+  checkCombinations(together, `${method.label}, together with the defaults of LockModule`);
+  if (strategy !== undefined && !strategies.names.includes(strategy)) {
+    throw new LockConfigurationError(
+      `${method.label} asks for the strategy "${strategy}", and LockModule has ${strategies.names.map((name) => `"${name}"`).join(', ')}. ` +
+        `Use one of them, or add it: LockModule.forRoot({ strategies: { ${strategy}: … } }).`,
+      { strategy },
+    );
+  }
+  const own = new OwnTransactions(options, strategies);
+  if (isNeedlessOptOut(method.options, options.defaults) && own.ignoresFalse(method.resources, strategy))
+    throw alwaysTransaction(method.label);
+  if (
+    transaction !== false &&
+    options.transactions === undefined &&
+    !own.mayCover(method.resources, together)
+  ) {
+    const remedy =
+      method.options.transaction === undefined
+        ? ' The option comes from the defaults. If this method needs no transaction, give it transaction: false.'
+        : '';
+    throw new LockConfigurationError(
+      `${method.label} has transaction: ${typeof transaction === 'string' ? `'${transaction}'` : 'true'}, but LockModule has no transactions option. ` +
+        ADD_TRANSACTIONS +
+        remedy,
+    );
+  }
+}
+
+/** Each call checks again, because its strategy may depend on its arguments. */
+function checkLimits({ strategies, options }: LockedApplication, method: LockedMethod): void {
+  if (resolveLockOptions(method.options, options.defaults).limit === undefined) return;
+  for (const name of knownStrategiesOf(strategies, method))
+    if (strategies.get(name).traits.limits !== true) throw limitsMissing(method.label, name);
+}
+
+/** The names of a method's strategies, without those that only a call's key can tell. */
+function knownStrategiesOf(
+  strategies: LockStrategyProvider,
+  { options, resources }: LockedMethod,
+): readonly string[] {
+  const isKnown = options.strategy !== undefined || strategies.names.length === 1;
+  return (resources.length === 0 && isKnown ? [''] : resources).flatMap(
+    (resource) => strategies.nameForResource(resource, options.strategy) ?? [],
+  );
+}
+
+/** Calls on different objects share no run. A durable provider is shared by the requests of a tenant. */
+function checkBatchScopes(modules: ModulesContainer): void {
+  for (const wrapper of wrappersOf(modules)) {
+    if (wrapper.isDependencyTreeStatic() || wrapper.isDependencyTreeDurable()) continue;
+    const method = methodsOf(wrapper.metatype).find(({ hasBatch }) => hasBatch);
+    if (method === undefined) continue;
+    throw new LockConfigurationError(
+      `${method.label} has batch, but ${wrapper.metatype?.name} is made per request, by its own scope or that of a dependency. ` +
+        'So no two requests could share a run. Move the method to a provider without request scope, and pass the tenant as an argument.',
+    );
+  }
+}
+
+/** False if only a call can tell, because its key decides the strategy. */
+function hasTransaction({ strategies, options }: LockedApplication, method: LockedMethod): boolean {
+  if (resolveLockOptions(method.options, options.defaults).transaction !== false) return true;
+  return knownStrategiesOf(strategies, method).some(
+    (name) => strategies.get(name).locksInTransaction === true,
+  );
+}
+
+function isFenced({ strategies }: LockedApplication, method: LockedMethod): boolean {
+  // The resource of a key function is unknown here. Most likely it has the default strategy.
+  return (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
+    const name = strategies.nameForResource(resource, method.options.strategy, true);
+    if (name === undefined) return false;
+    const { scope, fencing } = strategies.get(name).traits;
+    return scope === 'shared' && fencing;
+  });
+}
+
+function dataSourcesOf(
+  { options }: LockedApplication,
+  methods: readonly LockedMethod[],
+): ReadonlySet<string | undefined> {
+  return new Set(
+    methods.flatMap((method) => {
+      const { transaction } = resolveLockOptions(method.options, options.defaults);
+      if (transaction === false) return [];
+      return [transaction === true ? undefined : transaction];
+    }),
+  );
+}
+
+function checkResources({ strategies }: LockedApplication, methods: readonly LockedMethod[]): void {
+  const known = new Map<string, { readonly strategy: string; readonly method: LockedMethod }[]>();
+  for (const method of methods) {
+    const { label, options, resources } = method;
+    for (const resource of resources) {
+      const strategy = strategies.nameForResource(resource, options.strategy, true);
+      if (strategy === undefined) continue;
+      const others = known.get(resource) ?? [];
+      const other = others.find(
+        (each) =>
+          // In tests, several names are the same TestLocks.
+          strategies.get(each.strategy) !== strategies.get(strategy) &&
+          ((each.method.options.strategy !== undefined && options.strategy !== undefined) ||
+            [each.method, method].some((one) => overrulesProvider(strategies, one, resource))),
+      );
+      if (other !== undefined) {
+        throw new LockConfigurationError(
+          `"${resource}" is locked by two strategies, which do not exclude each other: "${other.strategy}" in ${other.method.label} ` +
+            `and "${strategy}" in ${label}. Lock one resource by one strategy, or name what is locked differently.`,
+        );
+      }
+      known.set(resource, [...others, { strategy, method }]);
+    }
+  }
+}
+
+/** Whether a method names another strategy than its keys would get anyway. An own provider may split a resource, as by tenant. */
+function overrulesProvider(
+  strategies: LockStrategyProvider,
+  method: LockedMethod,
+  resource: string,
+): boolean {
+  const { strategy } = method.options;
+  if (strategy === undefined) return false;
+  const keys = method.template?.split(', ').filter((key) => resourceOf(key) === resource) ?? [];
+  return (
+    keys.length === 0 || keys.some((key) => strategies.nameForResource(key, undefined, true) !== strategy)
+  );
+}
+
+/** Maps each guard of `patches.ts` to the method that its class has declared, or to undefined if the class inherits the method. */
+export const guardedMethods = new WeakMap<object, object | undefined>();
+
+/** Warnings about locked methods that a class overrides without a lock. */
+function lostLocks(owner: object): readonly string[] {
+  const [self, ...parents] = lineageOf(owner);
+  const own = new Set(lockedMethodsOf(owner).map(({ propertyKey }) => propertyKey));
+  const warnings = new Map<string | symbol, string>();
+  for (const { propertyKey, label } of parents.flatMap((parent) => lockedMethodsOf(parent))) {
+    if (own.has(propertyKey) || warnings.has(propertyKey)) continue;
+    const found = Object.getOwnPropertyDescriptor(self?.prototype ?? {}, propertyKey)?.value as object;
+    const override = guardedMethods.has(found) ? guardedMethods.get(found) : found;
+    if (typeof override !== 'function' || callsParent(override, propertyKey)) continue;
+    warnings.set(
+      propertyKey,
+      `${self?.name}.${String(propertyKey)} overrides ${label}, which is locked, and has no lock of its own: it runs without one. ` +
+        'Decorate it as well, or call super from it.',
+    );
+  }
+  return [...warnings.values()];
+}
+
+/**
+ * Whether a method, or any of a class, calls the parent's method, which takes the lock. Other decorators may hide the text of a
+ * method, but not that of its class.
+ */
+export function callsParent(code: object, propertyKey: string | symbol): boolean {
+  const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);
+  return [...calls].some(([, name]) => name === undefined || name === propertyKey);
+}
+
+function shortLeases({ options }: LockedApplication, methods: readonly LockedMethod[]): readonly string[] {
+  const places = [
+    { where: 'LockModule.forRoot({ defaults })', ttl: options.defaults?.ttl },
+    ...methods.map(({ label, options: { ttl } }) => ({ where: label, ttl })),
+  ];
+  return places
+    .filter(({ ttl = SHORT_TTL }) => ttl < SHORT_TTL)
+    .map(
+      ({ where, ttl }) =>
+        `${where} has a ttl of ${ttl} ms: a short pause of the process or the network loses the lock. Take at least ${SHORT_TTL}; ` +
+        'ttl does not limit the work, and others need not wait for its end after a release.',
+    );
+}

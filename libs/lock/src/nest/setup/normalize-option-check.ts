@@ -1,0 +1,42 @@
+import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { storedKey } from '../../contracts/keys/stored-key.js';
+import { namesRowIn } from '../../core/call/call-keys.js';
+import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
+import type { LockedPlace } from '../../core/decorators/lock-host.js';
+
+/**
+ * A place that takes a key in both ways excludes all others. That is how a key moves without a stop.
+ *
+ * @throws {LockConfigurationError} two places have one template or key function, and different values of `normalize`.
+ */
+export function checkSpellings(
+  places: readonly LockedPlace[],
+  strategies: LockStrategyProvider,
+  defaults: LockDefaults | undefined,
+): void {
+  const first = new Map<unknown, { readonly label: string; readonly normalize: boolean }>();
+  for (const [label, locks] of places) {
+    const keys = locks.flatMap(({ template, keyFunction, options }) => {
+      const { normalize, strategy } = resolveLockOptions(options, defaults);
+      const mayDiffer = (key: string): boolean => {
+        const name = strategies.nameForResource(key, strategy, true);
+        return storedKey(key) !== key && (name === undefined || !namesRowIn(strategies.get(name), key));
+      };
+      const shapes = template
+        ?.replace(/<[^>]*>/g, '<…>')
+        .split(', ')
+        .filter(mayDiffer);
+      return (shapes ?? [keyFunction ?? []].flat()).map((key) => ({ key, normalize }));
+    });
+    for (const { key, normalize } of keys) {
+      if (keys.some((each) => each.key === key && each.normalize !== normalize)) continue;
+      const other = first.getOrInsertComputed(key, () => ({ label, normalize }));
+      if (other.normalize === normalize) continue;
+      throw new LockConfigurationError(
+        `${other.label} and ${label} lock ${typeof key === 'string' ? `'${key}'` : 'by one function'} with different values of normalize, so ` +
+          'both could run at once. Give them the same value, or set it in the defaults of LockModule.',
+      );
+    }
+  }
+}

@@ -1,0 +1,31 @@
+/** A method with `@TsRestHandler` only returns its handler, which ts-rest calls later. The package may be missing, so nothing of it is imported. */
+import { MetadataScanner } from '@nestjs/core';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { lockedMethodsOf } from '../../core/decorators/lock-host.js';
+
+/** @throws {LockConfigurationError} a locked method of the class has `@TsRestHandler`. */
+export function checkReturnedHandlers(owner: { readonly prototype?: object | undefined }): void {
+  const { prototype = {} } = owner;
+  const names = new MetadataScanner()
+    .getAllMethodNames(prototype)
+    .map((name) => decoratedName(prototype, name));
+  const method = lockedMethodsOf(owner).find(({ propertyKey }) => names.includes(String(propertyKey)));
+  if (method === undefined) return;
+  throw new LockConfigurationError(
+    `${method.label} has @TsRestHandler, so the handler that it returns runs after its lock has ended. Move ` +
+      '@DistributedLock to a method of a service, and call that method inside the handler.',
+  );
+}
+
+/**
+ * The method whose `@TsRestHandler` has made a route. For several routes, that decorator adds a method `<name>_<routeKey>` for each.
+ * The older `@TsRest`, whose method does the work itself, has no `routeKey`.
+ */
+function decoratedName(prototype: object, name: string): string | undefined {
+  const method = Reflect.get(prototype, name) as object;
+  const keys: readonly unknown[] = Reflect.getMetadataKeys(method);
+  const key = keys.find((each) => typeof each === 'symbol' && each.description === 'ts-rest-app-route');
+  const { routeKey } = Object(Reflect.getMetadata(key, method)) as { readonly routeKey?: string | null };
+  if (routeKey === undefined) return undefined;
+  return routeKey === null ? name : name.slice(0, -`_${routeKey}`.length);
+}

@@ -1,0 +1,524 @@
+import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
+import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+import { FIFTEEN_MINUTES, RECENT, usualDuration } from '../../core/diagnostics/call-history.js';
+import { isOverlong } from '../../contracts/keys/lock-key.js';
+import { LockUnavailableError } from '../../contracts/lock-error.js';
+import { MAX_LISTED, type ListedProcess, type ListedWaiter } from '../../contracts/lock-list.js';
+import { HELD_AT_LEAST, type LockState, type LockStrategy } from '../../contracts/lock-strategy.js';
+import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
+import { candidatesOf, longKeysOf, LOST, MAY_BE_STUCK, WANTED } from './key-ranking.js';
+import type { ClearedKeys } from './recently-free-keys.js';
+import { latest } from './job-rows.js';
+import { keyMatcher, likelyKeys } from './model/key-search.js';
+import {
+  isSameProcess,
+  laneOf,
+  sum,
+  sumOfSteps,
+  withHost,
+  type LockView,
+  type Template,
+} from './model/lock-view.js';
+import { answerFrom, MAX_NOTICES, postersOf } from './trouble-notices.js';
+import type { Coverage, StoreState } from './model/dashboard.types.js';
+import { answerTo } from './process-report.js';
+import {
+  ANSWER,
+  isLike,
+  KEYS_ANSWER,
+  LONG_HOLD,
+  parse,
+  SUMMARY,
+  type Answer,
+  type KeyReport,
+  type KeysAnswer,
+  type LongHold,
+  type Question,
+  type Summary,
+  type SummaryQuestion,
+  type TemplateSummary,
+} from './model/peer-protocol.js';
+import { longHoldOf, needsStore, troubled, worstFirst } from './model/trouble-ranking.js';
+import { count, sentences, serverOf, withPid } from './model/formatting.js';
+
+/** What all processes report about the locks of one strategy. */
+export interface ClusterSnapshot {
+  readonly strategy: string;
+  readonly store: StoreState;
+  /** Why the store, and so the other processes, could not be asked. */
+  readonly failure?: Error;
+  readonly processes: number;
+  /** Calls of the last minute that got a `LockUnavailableError`. */
+  readonly recentFailures: number;
+  /** How far the history of the oldest process goes back. */
+  readonly age: number;
+  /** Whether other processes share the locks, and can't be asked. */
+  readonly isAlone: boolean;
+  readonly coverage?: Coverage;
+  /** Those that answered, by their names in the store: one per strategy. */
+  readonly answered: ReadonlyMap<string, ListedProcess>;
+  /** Which locks are missing, and why. */
+  readonly limitation?: string;
+  /** The part of `limitation` that says why this survey may have missed a stuck lock. */
+  readonly gap?: string;
+  readonly templates: ReadonlyMap<string, Template>;
+  /** The keys that matter to the request. With a search, those that match. */
+  readonly candidates: ReadonlySet<string>;
+  /** The lanes of the requested keys, and of the keys that their holders and waiters hold or want. */
+  readonly lanes: ReadonlyMap<string, LockView>;
+  /** How many keys have no lane, though they matter. */
+  readonly more: number;
+  /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
+  readonly longHolds: readonly LockView[];
+  readonly moreLongHolds: number;
+}
+
+export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
+  /** A key that is reported even if it doesn't matter, with other keys of its template. */
+  readonly key?: string;
+  /** How many `longHolds` the survey has at most. */
+  readonly oldest?: number;
+  /** How many keys are checked at most, to find the worst. */
+  readonly checked?: number;
+  /** The names of the application's other strategies. */
+  readonly otherStrategies?: readonly string[];
+  /** Milliseconds that the store has for its list of all locks. */
+  readonly listTimeout?: number;
+}
+
+/** Keys that the store is asked about at one time. */
+const MAX_INSPECTED = 100;
+/** Those of them that are not among the worst keys, but that only the store can clear. */
+const MAX_UNCLEAR = 40;
+/** Brief reports of all processes together. Redis ends a connection with 32 MB of unread messages. */
+const MAX_BRIEF_REPORTS = 5_000;
+/** A store that is silent for longer is left out (milliseconds). */
+const STORE_TIMEOUT = 500;
+/** The same for its list of all locks, without which the answer is wrong. */
+const LIST_TIMEOUT = 5_000;
+/** Names this process if the store has no names for processes. */
+const HERE = 'this process';
+
+/**
+ * Asks all processes of a strategy twice: which keys matter, and then all about those. If more matter than `limit`, a brief
+ * question in between finds the worst, by the same rule that names their trouble afterwards.
+ *
+ * @param calls - the calls of this process; undefined if it only watches, and has no locks
+ * @param cleared - what the store has told earlier surveys of this strategy
+ */
+export async function surveyOf(
+  name: string,
+  strategy: LockStrategy,
+  calls: LockTracker | undefined,
+  cleared: ClearedKeys,
+  {
+    key,
+    oldest = 0,
+    limit,
+    checked = MAX_LISTED,
+    listTimeout = LIST_TIMEOUT,
+    otherStrategies,
+    ...request
+  }: SurveyRequest,
+): Promise<ClusterSnapshot> {
+  const { search = '' } = request;
+  const { peers, notices } = strategy;
+  const isAlone = peers === undefined && strategy.traits.scope === 'shared';
+  const onlyInspects = peers !== undefined || (isAlone && strategy.list === undefined);
+  const startedAt = performance.now();
+  const answered = new Map<string, Answer>();
+  /** Hosts whose answers this version can't read. */
+  const others = new Set<string>();
+  let failure: Error | undefined;
+  const reading =
+    notices && inTime(notices.read(), listTimeout).catch((error: Error) => void (failure = error));
+  const posted = (reading && (await reading)) ?? [];
+  const posters = postersOf(posted, calls, otherStrategies);
+  const ask = async <Kind extends Answer>(
+    question: Question,
+    sample: Kind,
+    names?: readonly string[],
+  ): Promise<Map<string, Kind>> => {
+    const asked = peers?.ask(JSON.stringify(question), names).catch((error: Error) => void (failure = error));
+    const answers = new Map<string, Kind>();
+    const add = (process: string, answer: unknown): void => {
+      if (!isLike(answer, ANSWER)) return;
+      answered.set(process, answer);
+      if (isLike(answer, sample)) answers.set(process, answer);
+      else others.add(answer.host);
+    };
+    if (calls !== undefined) add(peers?.name ?? HERE, answerTo(question, calls, name, peers));
+    for (const poster of posters) add(poster.application, answerFrom(poster, question));
+    for (const [process, text] of (await asked) ?? []) add(process, parse(text));
+    return answers;
+  };
+
+  // Processes report twice as many, because some of them will be in trouble.
+  const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
+  // Processes name more keys than are shown, so that each is counted once.
+  const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
+  const [summaries, listed] = await Promise.all([
+    ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SUMMARY),
+    // A store that has just failed would take as long again.
+    listOf(strategy, key === undefined && failure === undefined ? search : undefined, listTimeout).catch(
+      (error: Error) => {
+        failure = error;
+        return new Map<string, LockState>();
+      },
+    ),
+  ]);
+  const latency = performance.now() - startedAt;
+  const processes = named(answered, isAlone);
+  const templates = templatesOf(name, summaries, processes);
+  const lanes = new Map<string, LockView>();
+  const all = [...summaries.values()];
+  const oldestHolds = longHoldsOf(summaries);
+  const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
+  const candidates = candidatesOf(all, listed.values(), longHeld);
+  const weightOf = (each: string): number => candidates.get(each) ?? WANTED;
+  /** Keys that may be stuck, and that the store has not reported. */
+  const unclear = new Set<string>();
+  let isAnswerMissing = false;
+  const look = async (keys: readonly string[], isBrief = false): Promise<void> => {
+    if (keys.length === 0) return;
+    const names = [...summaries.keys()].filter((process) => process !== peers?.name);
+    const unlisted = keys.filter((each) => !isBrief && !listed.has(each)).slice(0, MAX_INSPECTED);
+    const [answers, inspected] = await Promise.all([
+      ask({ about: 'keys', keys, siblings: key !== undefined, isBrief }, KEYS_ANSWER, names),
+      inspect(strategy, unlisted),
+    ]);
+    isAnswerMissing ||= answers.size < summaries.size;
+    const reports = new Map(keys.map((each) => [each, new Map<string, KeyReport>()]));
+    for (const [process, answer] of answers) {
+      for (const report of answer.keys) reports.get(report.key)?.set(process, report);
+    }
+    [...reports].forEach(([each, told]) => {
+      const seen = listed.get(each) ?? inspected[unlisted.indexOf(each)];
+      const parts = {
+        processes,
+        templates,
+        hasPeers: peers !== undefined,
+        lists: strategy.list !== undefined,
+        seen,
+      };
+      const lane = laneOf({ ...parts, key: each, strategy: name, reports: told });
+      lanes.set(each, { ...lane, isBrief });
+      const mayBeStuck =
+        weightOf(each) >= MAY_BE_STUCK && ![...told.values()].some(({ isClosed }) => isClosed);
+      if (onlyInspects && seen === undefined && mayBeStuck && needsStore(lane, isAlone)) unclear.add(each);
+      else unclear.delete(each);
+      // Only the store can say that a lock is free.
+      if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
+        failure ??= new LockUnavailableError('it does not answer', { key, strategy: name });
+      }
+    });
+  };
+  const ranked = [...candidates.keys()];
+  if (ranked.length > limit)
+    await look(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
+  const worst = [...new Set([...worstFirst(lanes).map((lane) => lane.key), ...ranked])].slice(0, limit);
+  // A search for a whole key also asks the store, which knows the holders that no process reports.
+  const searched = isOverlong(search) ? [] : likelyKeys(search);
+  await look(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
+  const related = relatedTo([...lanes.values()]).filter((each) => lanes.get(each)?.isBrief !== false);
+  const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
+  // Calls want or wanted these keys, and no process has explained them. Most are free, as after a double click.
+  const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
+    (each) => (unclear.has(each) || !lanes.has(each)) && weightOf(each) >= WANTED && weightOf(each) < LOST,
+  );
+  const clear = await cleared.among(unexplained, MAX_UNCLEAR, (keys) => inspect(strategy, keys));
+  for (const each of clear) unclear.delete(each);
+  const doubtful = new Set([...unclear, ...unexplained.filter((each) => !clear.has(each))]);
+  const untried = [...doubtful].filter((each) => !tried.includes(each)).slice(0, MAX_UNCLEAR);
+  await look([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
+
+  const longHolds = [...oldestHolds].filter(([each]) => !lanes.has(each)).slice(0, oldest);
+  // The overview counts these keys as held, so it leaves out those whose refusals are explained.
+  const leftOut = [...candidates].filter(
+    ([each, weight]) =>
+      !lanes.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
+  );
+  // The keys that a process has only counted weigh no more than the last that it has named.
+  const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
+  const mayHaveLongHold =
+    onlyInspects || longHeld.size > 0 || [...lanes.values()].some((lane) => longHoldOf(lane) > 0);
+  const isUnchecked =
+    isAnswerMissing ||
+    (mayHaveLongHold && all.some(({ hasDroppedKeys }) => hasDroppedKeys === true)) ||
+    unclear.size > 0 ||
+    listed.size >= MAX_LISTED ||
+    [...leftOut, ...lastNamed].some(([, weight]) => weight >= MAY_BE_STUCK);
+  const missing = missingOf(name, strategy, failure, others);
+  const unchecked =
+    isUnchecked && key === undefined
+      ? `Not all locks of the strategy "${name}" could be checked and counted. Search for a key to check it.`
+      : undefined;
+  const silent = key === undefined ? silentHolderOf(lanes, () => postersOf(posted)) : undefined;
+  // An outage can't have begun before this answer.
+  if (calls !== undefined && failure === undefined) calls.historyOf(name).outage = undefined;
+  return {
+    strategy: name,
+    failure,
+    store: {
+      name: strategy.storeName ?? name,
+      isAvailable: failure === undefined,
+      latency: peers === undefined || failure !== undefined ? undefined : latency,
+      failures: sum(all.map(({ failures }) => failures)),
+      failingFor: Math.max(0, ...all.map(({ failingFor = 0 }) => failingFor)) || undefined,
+    },
+    processes: new Set([...answered.values()].map(({ application }) => application)).size - posters.length,
+    recentFailures: sum(all.map(({ recentFailures = 0 }) => recentFailures)),
+    age: Math.max(0, ...all.map(({ age = FIFTEEN_MINUTES }) => age)),
+    isAlone,
+    coverage: !isAlone ? undefined : (notices ?? strategy.list) === undefined ? 'this server' : 'slow locks',
+    answered: processes,
+    limitation:
+      missing ?? sentences([scopeOf(name, strategy), ...posters.map(unreportedOf), unchecked, silent]),
+    gap: missing ?? sentences([unchecked, silent]),
+    templates,
+    candidates: new Set([...candidates.keys(), ...searched]),
+    lanes: withCounts(lanes),
+    more: leftOut.length + sum(all.map(({ moreKeys }) => moreKeys)),
+    longHolds: longHolds.map(([each, holds]) =>
+      laneOf({
+        key: each,
+        strategy: name,
+        reports: new Map(holds.map(reportOf)),
+        processes,
+        templates,
+        hasPeers: peers !== undefined,
+      }),
+    ),
+    moreLongHolds:
+      [...longHeld].filter((each) => !lanes.has(each)).length -
+      longHolds.length +
+      sum(all.map((summary) => (summary.moreLongHolds ?? 0) - longKeysOf(summary).length)),
+  };
+}
+
+/** The keys that their holders wait for, which may be the cause of trouble, and then those that their waiters hold. */
+function relatedTo(lanes: readonly LockView[]): readonly string[] {
+  const shown = lanes.filter(({ isBrief }) => isBrief !== true);
+  return [
+    ...shown.flatMap(({ waitsFor = [] }) => waitsFor),
+    ...shown.flatMap(({ queue, timeouts = [] }) => [
+      ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT ? held : [])),
+      ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
+    ]),
+  ];
+}
+
+/** The long holds by key, the oldest first, each with its process. It skips those of an unknown shape. */
+function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
+  const all: HoldOfProcess[] = [];
+  for (const [process, { longHolds }] of summaries) {
+    if (isLike(longHolds, [LONG_HOLD])) for (const hold of longHolds) all.push([process, hold]);
+  }
+  const byKey = new Map<string, HoldOfProcess[]>();
+  all.sort((one, other) => other[1].holder.held - one[1].holder.held);
+  for (const each of all) byKey.getOrInsert(each[1].key, []).push(each);
+  return byKey;
+}
+
+type HoldOfProcess = readonly [process: string, hold: LongHold];
+
+/** Its timeline has only the present hold. */
+function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
+  return [
+    process,
+    {
+      key,
+      template,
+      holders: [holder],
+      waiting: 0,
+      waiters: [],
+      past: [],
+      isComplete: true,
+      turnedAway: [],
+      siblings: [],
+    },
+  ];
+}
+
+/**
+ * Gives a name to each process that its host doesn't tell from the others. Containers can have the same process id, too.
+ *
+ * @param isAlone - whether there may be processes that were not asked
+ */
+function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): ReadonlyMap<string, ListedProcess> {
+  const all = [...answered.values()];
+  return new Map(
+    [...answered].map(([process, { host, pid, application }]) => {
+      const others = all.filter((other) => other.host === host && other.application !== application);
+      const id = others.some((other) => other.pid === pid) ? `${pid}, ${application.slice(0, 4)}` : pid;
+      const name = isAlone || others.length > 0 ? withPid({ host, pid: id }) : undefined;
+      return [process, { host, pid, answers: true, name }];
+    }),
+  );
+}
+
+/** Says how many calls wait for the locks that waiters hold. */
+function withCounts(lanes: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
+  const counted = (call: ListedWaiter): ListedWaiter => ({
+    ...call,
+    holds: call.holds.map(({ key }) => ({ key, waiting: lanes.get(key)?.waiting ?? 0 })),
+  });
+  return new Map([...lanes].map(([key, lane]) => [key, { ...lane, queue: lane.queue.map(counted) }]));
+}
+
+/** @throws {LockUnavailableError} the store is silent for `timeout` milliseconds. */
+async function inTime<Result>(answer: Promise<Result>, timeout: number): Promise<Result> {
+  const late = sleep(timeout, undefined, { ref: false });
+  const result = await Promise.race([answer, late]);
+  if (result === undefined) throw new LockUnavailableError('it does not answer');
+  return result;
+}
+
+/**
+ * The locks that processes hold, where only the store knows them all. Those that only `holdAtLeast` closes are left out, because
+ * each tick of a job leaves one.
+ *
+ * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
+ */
+async function listOf(
+  strategy: LockStrategy,
+  search: string | undefined,
+  timeout: number,
+): Promise<ReadonlyMap<string, LockState>> {
+  if (strategy.list === undefined || strategy.peers !== undefined || search === undefined) return new Map();
+  const limit = MAX_LISTED;
+  const [all, found] = await inTime(
+    Promise.all([strategy.list({ limit }), search === '' ? [] : strategy.list({ search, limit })]),
+    timeout,
+  );
+  const text = search.toLowerCase();
+  // Each holder is named "process 7 on web-1", so a search for "pro" would find all.
+  const isNamed = (name: string): boolean =>
+    (text.includes(' ') ? name : name.replace(/process (\d+) on/, '$1')).toLowerCase().includes(text);
+  const hasKey = keyMatcher(search);
+  const locks = [
+    ...found,
+    ...all.filter(({ key, holders }) => hasKey(key) || holders.some(({ name }) => isNamed(name))),
+  ];
+  const isHeld = ({ key, holders }: LockState): boolean =>
+    !key.startsWith('@tick:') && holders.some(({ name }) => name !== HELD_AT_LEAST);
+  return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
+}
+
+/** What the store reports about each key. Undefined for those that it doesn't report in time. */
+async function inspect(
+  strategy: LockStrategy,
+  keys: readonly string[],
+): Promise<readonly (LockState | undefined)[]> {
+  const endsAt = performance.now() + STORE_TIMEOUT;
+  // This process may have been paused, so it first reads what has arrived.
+  const end = sleep(STORE_TIMEOUT, undefined, { ref: false }).then(() => turn(undefined));
+  // Async, because an application's own strategy may throw at once.
+  const ask = async (key: string): Promise<LockState | undefined> => strategy.inspect?.(key);
+  const look = (key: string): Promise<LockState | undefined> =>
+    Promise.race([ask(key).catch(() => undefined), end]);
+  if (strategy.peers !== undefined) return Promise.all(keys.map(look));
+  // Each inspection may take a connection that the application needs.
+  const seen: (LockState | undefined)[] = [];
+  for (const key of keys) if (performance.now() < endsAt) seen.push(await look(key));
+  return seen;
+}
+
+function missingOf(
+  name: string,
+  { storeName = name }: LockStrategy,
+  failure: Error | undefined,
+  others: ReadonlySet<string>,
+): string | undefined {
+  if (failure !== undefined)
+    return `${storeName} does not answer: locks of the strategy "${name}" may be missing here.`;
+  if (others.size === 0) return undefined;
+  return `Another version of nestjs-distributed-lock runs on ${[...others].join(', ')}: its locks are missing here.`;
+}
+
+/**
+ * Names a long hold that may be stuck unseen. Calls in the holder's own process wait in its memory, so only a notice tells of them. A
+ * process of an earlier release posts none.
+ */
+function silentHolderOf(
+  lanes: ReadonlyMap<string, LockView>,
+  posters: () => readonly KeysAnswer[],
+): string | undefined {
+  const unreported = [...lanes.values()].filter((lane) => lane.isUnreported === true && longHoldOf(lane) > 0);
+  if (unreported.length === 0) return undefined;
+  const [posting, known] = [posters(), new Set(troubled(lanes).map(({ key }) => key))];
+  for (const { key, holders } of unreported) {
+    const { process } = holders[0];
+    if (process.pid !== 0 && !known.has(key) && !posting.some((poster) => isSameProcess(process, poster)))
+      return `${serverOf(process)} has not reported whether calls wait for ${key}, which it has held for long.`;
+  }
+  return undefined;
+}
+
+function unreportedOf({ unreportedHolds = 0, ...process }: KeysAnswer): string | undefined {
+  if (unreportedHolds === 0) return undefined;
+  return `${withPid(process)} holds ${count(unreportedHolds, 'more lock')} than it reports.`;
+}
+
+function scopeOf(name: string, strategy: LockStrategy): string | undefined {
+  const { peers, traits } = strategy;
+  if (peers !== undefined) return undefined;
+  const which = `"${name}" (${strategyNameOf(strategy)})`;
+  const history = 'History comes only from the process that handled this request.';
+  if (strategy.list !== undefined) {
+    const rest =
+      strategy.notices === undefined
+        ? 'Method names, waiting times and history come only from the process that handled this request.'
+        : `The methods and waiters of other processes show after about five seconds. ${history}`;
+    return `The strategy ${which} lists the locks of all processes. ${rest}`;
+  }
+  if (strategy.notices !== undefined)
+    return `With the strategy ${which}, the locks of other processes show when they are held or awaited for about five seconds, up to ${MAX_NOTICES} held and ${MAX_NOTICES} awaited per process. ${history}`;
+  return traits.scope === 'process'
+    ? `Locks of the strategy ${which} are in the memory of one process. You see only the locks of the process that handled this request.`
+    : `With the strategy ${which}, you see only the calls of the process that handled this request, and what the store reports about their locks.`;
+}
+
+function templatesOf(
+  strategy: string,
+  summaries: ReadonlyMap<string, Summary>,
+  processes: ReadonlyMap<string, ListedProcess>,
+): ReadonlyMap<string, Template> {
+  const told = new Map<string, Told[]>();
+  for (const [name, { templates }] of summaries) {
+    for (const summary of templates)
+      told.getOrInsert(summary.template, []).push({ ...summary, process: processes.get(name) });
+  }
+  return new Map([...told].map(([template, all]) => [template, merged(strategy, template, all)]));
+}
+
+interface Told extends TemplateSummary {
+  readonly process: ListedProcess | undefined;
+}
+
+/** Adds all processes at once, because a hundred of them one by one take seconds. */
+function merged(strategy: string, template: string, all: readonly Told[]): Template {
+  const leader = all.find(({ leads }) => leads !== undefined);
+  const isJob = all.some((told) => told.isJob);
+  const holds = all.flatMap((told) => told.holds);
+  return {
+    strategy,
+    template,
+    isJob,
+    label: all.find(({ label }) => label !== undefined)?.label,
+    limit: Math.max(...all.map(({ limit }) => limit)),
+    holding: sum(all.map(({ holding }) => holding)),
+    waiting: sum(all.map(({ waiting }) => waiting)),
+    longestWait: Math.max(...all.map(({ longestWait }) => longestWait)),
+    elsewhere: all.find(({ elsewhere }) => elsewhere !== undefined)?.elsewhere,
+    leads: leader?.leads,
+    leader: leader?.process && serverOf(leader.process),
+    steps: sumOfSteps(all.map(({ steps }) => steps)),
+    usualWait: usualDuration(all.flatMap(({ waits }) => waits)),
+    usualHold: usualDuration(holds),
+    normalHold: usualDuration(holds, isJob ? 0 : 1),
+    runs: all.flatMap(({ process, runs }) => withHost(runs, process)).sort((a, b) => b.from - a.from),
+    lastSuccess: latest(all.flatMap(({ process, lastSuccess: run }) => withHost(run ? [run] : [], process))),
+    failures: all.flatMap(({ failures = [] }) => failures),
+  };
+}

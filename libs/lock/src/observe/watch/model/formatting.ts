@@ -1,0 +1,356 @@
+import {
+  waitingBehind,
+  type ListedLock,
+  type ListedProcess,
+  type LockTrouble,
+} from '../../../contracts/lock-list.js';
+import type { LockHolder } from '../../../contracts/lock-strategy.js';
+import type { Coverage, JobRow, JobTrouble, LockLane, Overview } from './dashboard.types.js';
+
+/*
+ * What people read about locks, on the live page and in the terminal.
+ */
+
+const SECOND = 1_000;
+const MINUTE = 60 * SECOND;
+const HOUR = 60 * MINUTE;
+const DAY = 24 * HOUR;
+/** Keys that one headline names. */
+const MAX_NAMED_KEYS = 3;
+
+/** A length of time with at most two units: "240 ms", "4.2 s", "6 min 12 s", "3 d 4 h". */
+export function duration(milliseconds: number): string {
+  if (milliseconds < 999.5) return `${Math.round(milliseconds)} ms`;
+  if (milliseconds < 9.95 * SECOND) return `${Number((milliseconds / SECOND).toFixed(1))} s`;
+  const seconds = Math.round(milliseconds / SECOND) * SECOND;
+  if (seconds < MINUTE) return `${seconds / SECOND} s`;
+  if (seconds < HOUR) return twoUnits(seconds, [MINUTE, 'min'], [SECOND, 's']);
+  if (seconds < DAY) return twoUnits(seconds, [HOUR, 'h'], [MINUTE, 'min']);
+  return twoUnits(seconds, [DAY, 'd'], [HOUR, 'h']);
+}
+
+type Unit = readonly [length: number, name: string];
+
+function twoUnits(time: number, [large, largeName]: Unit, [small, smallName]: Unit): string {
+  const rest = Math.floor((time % large) / small);
+  return `${Math.floor(time / large)} ${largeName}${rest === 0 ? '' : ` ${rest} ${smallName}`}`;
+}
+
+/** How long ago something was, by its largest unit: "7 s ago", "4 min ago". */
+export function ago(milliseconds: number): string {
+  if (milliseconds < MINUTE) return `${Math.floor(milliseconds / SECOND)} s ago`;
+  if (milliseconds < HOUR) return `${Math.floor(milliseconds / MINUTE)} min ago`;
+  return `${duration(Math.floor(milliseconds / MINUTE) * MINUTE)} ago`;
+}
+
+/** The local time of day: "03:14:07". */
+export function clock(time: number): string {
+  const date = new Date(time);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(':');
+}
+
+/** A time to look up in a log, which may have another time zone: "03:14:07 GMT+9", and from yesterday on with its day. */
+export function logTime(age: number, now: number): string {
+  const date = new Date(now - age);
+  const isToday = date.toDateString() === new Date(now).toDateString();
+  const time = date.toLocaleTimeString('en', { hourCycle: 'h23', timeZoneName: 'short' });
+  return isToday ? time : `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })}, ${time}`;
+}
+
+/** When a job last ended: "4 min ago" within the hour, then "at 02:00", and from yesterday on with its day. */
+export function lastTime(age: number, now: number): string {
+  if (age < HOUR) return ago(age);
+  return timeOfDay(-age, now);
+}
+
+/** When a tick is due, like {@link lastTime}: "in 4 min", "at 02:00". It is "now" until it is a minute late. */
+export function nextTime(dueIn: number, now: number): string {
+  if (dueIn <= -MINUTE) return ago(-dueIn);
+  if (dueIn <= 0) return 'now';
+  if (dueIn < MINUTE) return `in ${Math.ceil(dueIn / SECOND)} s`;
+  if (dueIn < HOUR) return `in ${Math.floor(dueIn / MINUTE)} min`;
+  return timeOfDay(dueIn, now);
+}
+
+function timeOfDay(fromNow: number, now: number): string {
+  // The browser's clock may be a little behind the server's, and 02:00 must not read 01:59.
+  const date = new Date(now + fromNow + 5 * SECOND);
+  const time = `at ${twoDigits(date.getHours())}:${twoDigits(date.getMinutes())}`;
+  if (date.toDateString() === new Date(now).toDateString()) return time;
+  return `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })} ${time}`;
+}
+
+function twoDigits(value: number): string {
+  return String(value).padStart(2, '0');
+}
+
+/** How often a lock is taken: "64/s", "12/min", or nothing when that is rarer than once a minute. */
+export function rate(perSecond: number): string {
+  if (perSecond >= 1) return `${Math.round(perSecond)}/s`;
+  const perMinute = Math.round(perSecond * 60);
+  return perMinute === 0 ? '' : `${perMinute}/min`;
+}
+
+export function count(amount: number, one: string, several = `${one}s`): string {
+  return `${amount.toLocaleString('en')} ${amount === 1 ? one : several}`;
+}
+
+/** Undefined if there are none. */
+export function sentences(all: readonly (string | undefined)[]): string | undefined {
+  return all.filter(Boolean).join(' ') || undefined;
+}
+
+/** Said instead of "Nothing is stuck." when that can't be known. */
+export const UNCHECKED = 'Not all locks were checked.';
+
+/** The first line: the answer, and what follows from it. */
+export interface Headline {
+  readonly mood: 'stuck' | 'waiting' | 'calm';
+  readonly answer: string;
+  readonly rest: string;
+}
+
+type Lock = Omit<ListedLock, 'waiters'> & Partial<Pick<LockLane, 'turnedAway'>>;
+
+const STATES: Readonly<Record<LockTrouble, string>> = {
+  stuck: 'is stuck',
+  'stuck behind': 'is stuck behind',
+  crowded: 'is crowded',
+  lost: 'was lost',
+};
+
+/** Whether its only trouble is that it was released by force. */
+export function wasReleased({ trouble, isReleased }: Pick<Lock, 'trouble' | 'isReleased'>): boolean {
+  return trouble === 'lost' && isReleased === true;
+}
+
+/** One lock: "catalog is stuck behind import:northwind". */
+export function stateOf(lock: Lock): Headline {
+  const { key, trouble, behind = '', holders } = lock;
+  if (wasReleased(lock)) return { mood: 'waiting', answer: `${key} was released`, rest: '' };
+  const calm = holders.length === 0 ? 'is free' : 'is held';
+  return {
+    mood: trouble === undefined ? 'calm' : trouble === 'crowded' ? 'waiting' : 'stuck',
+    answer: `${key} ${trouble === undefined ? calm : STATES[trouble]} ${behind}`.trimEnd(),
+    rest: '',
+  };
+}
+
+/** The first of the locks and what it costs. Undefined when nothing is wrong with it. */
+export function troubleOf(locks: readonly Lock[]): Headline | undefined {
+  const [worst] = locks;
+  if (worst?.trouble === undefined) return undefined;
+  const { mood, answer } = stateOf(worst);
+  const calls = waitingBehind(worst, locks);
+  // Calls that wait behind a stuck lock are worse than a full pool that has hindered no call yet.
+  const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
+  const starvation =
+    worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);
+  if (starvation !== undefined) return { mood, ...starvation };
+  const { turnedAway = 0, isUndercounted = false } = worst;
+  const isRefusing = calls === 0 && turnedAway > 0;
+  const waiting = isRefusing
+    ? `${count(turnedAway, 'call was', 'calls were')} turned away`
+    : waitingText(calls, isUndercounted);
+  if (worst.trouble === 'crowded' && worst.holders.length === 0 && worst.rate === 0 && calls > 0) {
+    const rest = 'No holder was found, so they may be waiting for a connection or for another lock.';
+    return { mood, answer: `${waiting} for ${worst.key}.`, rest };
+  }
+  const behind = isRefusing ? `${waiting}.` : `${waiting} behind it.`;
+  const rest = {
+    stuck: behind,
+    'stuck behind': behind,
+    crowded:
+      worst.rate > 0 && !isRefusing
+        ? `${waiting}, but the queue is moving.`
+        : `${waiting}${holdText(worst)}.`,
+    lost: lossText(worst),
+  };
+  return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
+}
+
+/** The slow calls that keep the connections of a process, if a call of this lock is among them. */
+export function starvationText(
+  lock: Lock,
+  locks: readonly Lock[] = [lock],
+): Omit<Headline, 'mood'> | undefined {
+  const { key, starves } = lock;
+  const [holder] = lock.holders;
+  if (starves === undefined || holder === undefined) return undefined;
+  const { holders, calls, waitingOn } = starves;
+  const answer = `${count(holders, 'slow call keeps', 'slow calls keep')} the connections${onHost(waitingOn ?? holder.process)}.`;
+  const victims =
+    calls === 0
+      ? 'The next call there gets none until one is free.'
+      : `${count(calls, 'other call')} got none.`;
+  if (waitingOn === undefined)
+    return {
+      answer,
+      rest: `${victims} ${callerOf(holder)} has held ${key} for ${duration(holder.held ?? 0)}.`,
+    };
+  const keys = locks
+    .filter((each) => each.starves?.waitingOn && serverOf(each.starves.waitingOn) === serverOf(waitingOn))
+    .map((each) => each.key)
+    .sort();
+  const who = keys.length === holders && holders > 1 ? 'They wait' : count(keys.length, 'waits', 'wait');
+  const more = keys.length > MAX_NAMED_KEYS ? ` and ${keys.length - MAX_NAMED_KEYS} more` : '';
+  return { answer, rest: `${who} for ${keys.slice(0, MAX_NAMED_KEYS).join(', ')}${more}. ${victims}` };
+}
+
+/** What has become of the call that lost a lock. Empty if there is none. */
+export function lossText({ lostBy }: Pick<Lock, 'lostBy'>): string {
+  if (lostBy === undefined) return '';
+  return lostBy.isRunning
+    ? `${callText(lostBy)} still runs without it.`
+    : `${callText(lostBy)} has ended since, and may have run at the same time as the next holder.`;
+}
+
+function holdText({ holders: [holder] }: Lock): string {
+  return holder?.held === undefined ? '' : `, and its holder has had it for ${duration(holder.held)}`;
+}
+
+function waitingText(calls: number, isUndercounted = false): string {
+  if (calls === 0) return 'No call waits';
+  return `${isUndercounted ? 'At least ' : ''}${count(calls, 'call waits', 'calls wait')}`;
+}
+
+type Locks = Pick<
+  Overview,
+  | 'troubled'
+  | 'held'
+  | 'templates'
+  | 'jobs'
+  | 'found'
+  | 'longestWait'
+  | 'isPartial'
+  | 'coverage'
+  | 'outage'
+  | 'recentFailures'
+>;
+
+const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
+  failed: 'failed',
+  interrupted: 'was interrupted',
+  overdue: 'is overdue',
+};
+
+/** One job: "settle failed". Undefined when nothing is wrong with it. */
+export function stateOfJob({ template, trouble }: JobRow): Headline | undefined {
+  return trouble && { mood: 'stuck', answer: `${template} ${JOB_STATES[trouble]}`, rest: '' };
+}
+
+/** The first job in trouble, and since when it has not succeeded. */
+function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
+  const [first, ...others] = jobs.filter(({ trouble }) => trouble !== undefined);
+  const state = first && stateOfJob(first);
+  if (state === undefined) return undefined;
+  const success = first?.lastSuccess === undefined ? '' : `It last succeeded ${ago(first.lastSuccess.to)}.`;
+  const rest =
+    others.length === 0 ? success : `${count(others.length, 'more job is', 'more jobs are')} in trouble.`;
+  return { ...state, answer: `${state.answer}.`, rest };
+}
+
+/** Whether a lock has worse trouble than a queue. */
+export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
+  return trouble !== undefined && trouble !== 'crowded';
+}
+
+/** Whether the present holder is the cause of a lock's trouble. After a loss, it is only the next one. */
+export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
+  return trouble === 'stuck' || trouble === 'stuck behind';
+}
+
+/** Calls that fail without a lock to blame. */
+function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined {
+  const calls = `${count(recentFailures, 'call')} failed with LOCK_UNAVAILABLE in the last minute.`;
+  if (outage !== undefined)
+    return { mood: 'stuck', answer: `${outage} does not answer.`, rest: recentFailures === 0 ? '' : calls };
+  return recentFailures === 0 ? undefined : { mood: 'stuck', answer: calls, rest: 'Their errors say why.' };
+}
+
+/** The worst lock, failure or job, or that nothing is wrong. */
+export function headlineOf(overview: Locks): Headline {
+  const { troubled } = overview;
+  // A monthly job stays in trouble for weeks, so it must not hide a lock that is stuck or was lost.
+  const isCause =
+    troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
+  const other = isCause ? undefined : (failuresOf(overview) ?? troubleOfJobs(overview.jobs));
+  return other ?? troubleOf(troubled) ?? allClearOf(overview);
+}
+
+/** The headline without trouble. It claims no more than the server could see. */
+function allClearOf(overview: Locks): Headline {
+  if (overview.isPartial === true)
+    return { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' };
+  if (overview.coverage === 'this server')
+    return {
+      mood: 'waiting',
+      answer: 'Other servers were not checked.',
+      rest: 'This server sees no stuck lock.',
+    };
+  return { mood: 'calm', answer: 'Nothing is stuck.', rest: waitsText(overview) };
+}
+
+function waitsText(overview: Locks): string {
+  const { held = [], longestWait, coverage } = overview;
+  if (isUnused(overview))
+    return coverage === undefined
+      ? 'The connected servers have not used a lock yet.'
+      : 'This server has not used a lock yet.';
+  if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
+  // `longestWait` lacks the calls of servers that can't be asked.
+  const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
+  if (calls === 0) return `No call waits${scopeText(coverage)}.`;
+  return `${waitingText(calls, coverage !== undefined)}.`;
+}
+
+/** " on this server", where the short waits of other servers are unknown. */
+export function scopeText(coverage: Coverage | undefined): string {
+  return coverage === undefined ? '' : ' on this server';
+}
+
+/** Whether there is nothing to show. */
+export function isUnused({ troubled, held = [], templates, jobs, found }: Locks): boolean {
+  return found === undefined && troubled.length + held.length + templates.length + jobs.length === 0;
+}
+
+/** The method of a holder or waiter. Only its process knows it. */
+export function callerOf({ label, method = label, process }: Caller): string {
+  if (method !== undefined) return method;
+  return process === undefined || hasAnswered(process) ? 'unknown method' : `process ${process.pid}`;
+}
+
+/** A call and its server: "Orders.ship on web-1". */
+export function callText(call: Caller & { readonly process: ListedProcess }): string {
+  return `${callerOf(call)}${onHost(call.process)}`;
+}
+
+function hasAnswered({ answers, isAsked }: ListedProcess): boolean {
+  return answers && isAsked !== false;
+}
+
+interface Caller {
+  readonly label?: string;
+  readonly method?: string;
+  readonly process?: ListedProcess;
+}
+
+/** How many calls may hold a lock together with this one. Empty for an ordinary call. */
+export function limitText({ limit, shared = false }: Pick<LockHolder, 'limit' | 'shared'>): string {
+  if (shared) return 'any number of shared calls';
+  return limit === undefined ? '' : `${limit} calls`;
+}
+
+/** " on worker-2", or nothing where there is only this server. */
+export function onHost({ host, name = host }: ListedProcess): string {
+  return name === '' ? '' : ` on ${name}`;
+}
+
+/** A process by itself. One that only the store names may share its host with any other. */
+export function serverOf(process: ListedProcess): string {
+  return process.name ?? (hasAnswered(process) ? process.host : withPid(process));
+}
+
+export function withPid({ host, pid }: { readonly host: string; readonly pid: number | string }): string {
+  return `${host} (${pid})`;
+}

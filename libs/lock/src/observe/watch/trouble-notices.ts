@@ -1,0 +1,184 @@
+/**
+ * Notices stand in for the answers of processes that can't be asked. The text of one is a `KeysAnswer` about one key, as JSON, with only
+ * what shows trouble. A key gets one when it has been held, awaited or refused for seconds, so a normal call costs nothing.
+ */
+import { MAX_LISTED } from '../../contracts/lock-list.js';
+import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
+import type { LockState } from '../../contracts/lock-strategy.js';
+import { LEADER, usualDuration } from '../../core/diagnostics/call-history.js';
+import type { CallList, TrackedLock, LockTracker } from '../../core/diagnostics/lock-tracker.js';
+import { LOST, MAY_BE_STUCK, WANTED, weightOfHold } from './key-ranking.js';
+import { callMatcher } from './model/key-search.js';
+import { sum } from './model/lock-view.js';
+import { isLeader, ProcessReport } from './process-report.js';
+import {
+  isLike,
+  KEYS_ANSWER,
+  parse,
+  type AgedCall,
+  type KeyReport,
+  type KeysAnswer,
+  type Question,
+  type Summary,
+  type WaiterReport,
+} from './model/peer-protocol.js';
+
+/** Less than the default `waitTime`, so that a call that has timed out counts. */
+const MIN_TROUBLE_MS = 4_000;
+/** How long a call that has ended stays in a notice. Short, because each post keeps a connection open, and with it a finished script. */
+const MAX_ENDED_MS = 15_000;
+/** Maximum number of notices of a process for its holders, and again for its waiters. */
+export const MAX_NOTICES = 50;
+/** Maximum number of waiters, and of past calls, that a notice names. */
+const MAX_CALLS = 5;
+
+/** In place of the holder of a lock that calls wait for. It is young, or its process posts no notices. */
+export const UNREPORTED = 'a call that its process has not reported';
+
+/**
+ * What this process has to post about its locks of one strategy.
+ *
+ * @param isListed - whether readers get all held locks from the store
+ */
+export function noticesOf(calls: LockTracker, strategy: string, isListed: boolean): readonly Notice[] {
+  const history = calls.historyOf(strategy);
+  const now = performance.now();
+  const since = now - MIN_TROUBLE_MS;
+  const lasting = (list: CallList): readonly TrackedLock[] =>
+    [...list.before(since)].filter((call) => call.history === history);
+  const keyOf = ({ facts }: TrackedLock): string => facts.event.key;
+  const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
+  // Leaders and their followers come last, because they hold and wait for ever, and would hide a stuck lock.
+  const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
+    [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
+  const holders = lasting(calls.holding);
+  const refused = [...history.contended.all()].filter(
+    ([, key]) => key.refusedFor(now) > MIN_TROUBLE_MS && now - key.openRefusalAt < MAX_ENDED_MS,
+  );
+  const waiters = lasting(calls.waiting);
+  const wanted = [...new Set([...keysOf(waiters), ...refused.map(([key]) => key)])];
+  // The first keys of calls come first, so that one cart of hundreds hides no other holder.
+  const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
+  const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < MAX_ENDED_MS);
+  const keys = new Set([
+    ...some([...keysOf(firsts), ...keysOf(holders)], holders),
+    ...some(wanted, waiters),
+    ...lost.map(({ key }) => key),
+  ]);
+  if (keys.size === 0) return [];
+  const omitted: Pick<KeysAnswer, 'unreportedHolds' | 'hasDroppedKeys'> = {
+    unreportedHolds: isListed ? undefined : new Set(holders.map(keyOf)).difference(keys).size || undefined,
+    hasDroppedKeys: wanted.some((key) => !keys.has(key)) || undefined,
+  };
+  const answer = new ProcessReport(calls, strategy).keys({ about: 'keys', keys: [...keys], siblings: false });
+  return answer.keys.map(({ waiters: named, past, turnedAway, steps, ...report }) => {
+    const template = history.templates.get(report.template ?? '');
+    const brief: KeyReport = {
+      ...report,
+      waiters: named.slice(0, MAX_CALLS).map((call) => ({ ...call, holds: call.holds.slice(0, MAX_CALLS) })),
+      past: past.slice(-MAX_CALLS),
+      isComplete: true,
+      turnedAway: turnedAway.slice(-1),
+      steps: { taken: [], waited: [], turnedAway: [sum(steps?.turnedAway ?? [])] },
+      normalHold: usualDuration(template?.holds.pairs(), template?.isJob === true ? 0 : 1),
+    };
+    const token = report.holders.find(({ isLost }) => !isLost)?.token;
+    return {
+      key: report.key,
+      token,
+      text: JSON.stringify({ ...answer, ...omitted, strategy, keys: [brief] }),
+    };
+  });
+}
+
+/**
+ * The notices of other processes, each process with all its keys. Those of an unknown shape are skipped.
+ *
+ * @param others - the reader's other strategies, which may use the same table, and list their own notices
+ */
+export function postersOf(
+  posted: readonly PostedNotice[],
+  own?: LockTracker,
+  others: readonly string[] = [],
+): readonly KeysAnswer[] {
+  const byProcess = new Map<string, KeysAnswer[]>();
+  for (const { text, age } of posted) {
+    const answer = parse(text);
+    if (!isLike(answer, KEYS_ANSWER) || answer.application === own?.application) continue;
+    if (others.includes(answer.strategy ?? '')) continue;
+    byProcess
+      .getOrInsert(answer.application, [])
+      .push({ ...answer, keys: answer.keys.map((report) => aged(report, age)) });
+  }
+  return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
+}
+
+/** What a process would have answered, as far as its notices tell. */
+export function answerFrom({ keys, ...process }: KeysAnswer, question: Question): Summary | KeysAnswer {
+  if (question.about === 'keys')
+    return { ...process, keys: keys.filter(({ key }) => question.keys.includes(key)) };
+  const matches = callMatcher(question.search ?? '', process);
+  const weights = keys
+    .filter(({ key, holders, waiters }) =>
+      [{}, ...holders, ...waiters].some((call) => matches({ ...call, key })),
+    )
+    .map((report): [string, number] => [report.key, weightOf(report)])
+    .sort(([, one], [, other]) => other - one);
+  return {
+    ...process,
+    age: 0,
+    failures: 0,
+    keys: weights.slice(0, question.limit),
+    // The reader can't tell which of the unreported keys match a search.
+    moreKeys: (question.search ?? '') === '' ? (process.unreportedHolds ?? 0) : 0,
+    templates: [],
+  };
+}
+
+/** One lock, for a reader that has only notices. Of several holders, the one with the highest token has come last. */
+export function stateFrom(posters: readonly KeysAnswer[], key: string): LockState {
+  const reports = posters.flatMap(({ keys, pid, host }) => {
+    const nameOf = ({ label }: Pick<WaiterReport, 'label'>): string =>
+      `${label} in process ${pid} on ${host}`;
+    return keys.filter((report) => report.key === key).map((report) => ({ ...report, nameOf }));
+  });
+  const holders = reports
+    .flatMap(({ holders: all, nameOf }) => all.map((holder) => ({ ...holder, name: nameOf(holder) })))
+    .sort((one, other) => (other.token ?? 0) - (one.token ?? 0))
+    .slice(0, 1)
+    .filter(({ isLost }) => !isLost)
+    .map(({ name, held, token }) => ({ name, since: new Date(Date.now() - held), heldFor: held, token }));
+  const waiters = reports.flatMap(({ waiting, waiters: named, nameOf }) =>
+    Array.from({ length: Math.min(waiting, MAX_LISTED) }, (_, at) =>
+      nameOf(named.at(at) ?? { label: 'a call' }),
+    ),
+  );
+  const hasOther =
+    holders.length === 0 && reports.some(({ waiting, isStarved }) => waiting > 0 && !isStarved);
+  return {
+    key,
+    held: hasOther || holders.length > 0,
+    holders: hasOther ? [{ name: UNREPORTED }] : holders,
+    waiters,
+  };
+}
+
+function weightOf({ holders, waiters, turnedAway, lost, starves, waiterStarves }: KeyReport): number {
+  if ((lost ?? starves ?? waiterStarves) !== undefined || holders.some(({ isLost }) => isLost)) return LOST;
+  if (waiters.at(0)?.label === LEADER) return MAY_BE_STUCK;
+  if (waiters.length + turnedAway.length > 0) return WANTED + (waiters.at(0)?.waited ?? 0);
+  return weightOfHold(holders.at(0)?.held ?? 0);
+}
+
+function aged(report: KeyReport, age: number): KeyReport {
+  const older = (call: AgedCall): AgedCall => ({ ...call, from: call.from + age, to: call.to + age });
+  return {
+    ...report,
+    isNotice: true,
+    holders: report.holders.map((holder) => ({ ...holder, held: holder.held + age })),
+    waiters: report.waiters.map((waiter) => ({ ...waiter, waited: waiter.waited + age })),
+    past: report.past.map(older),
+    turnedAway: report.turnedAway.map(older),
+    lost: report.lost && older(report.lost),
+  };
+}

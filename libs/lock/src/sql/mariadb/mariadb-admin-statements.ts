@@ -1,0 +1,67 @@
+import type { LockIdentity, LockTable } from '../lock-table.js';
+import type { Grant } from '../dialect.js';
+import { tagLock } from '../mysql-family/mysql-family.js';
+import { schemaOf } from '../mysql-family/mysql-family-schema.js';
+import { compound } from './mariadb.js';
+import { holderLock } from './mariadb-routines.js';
+import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
+import type { AdminStatements } from '../admin-statements.js';
+
+/** The pattern of a statement that waits for a lock or its row. */
+const WAITING = '%distributed_lock%FOR UPDATE%';
+
+export class MariadbOversight implements AdminStatements {
+  constructor(private readonly table: LockTable) {}
+
+  inspect({ id }: LockIdentity): string {
+    return compound([
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
+      selectSessions('holder', `%${id}%FOR UPDATE%`, WAITING),
+      'SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
+      selectKept(this.table, id),
+    ]);
+  }
+
+  lookForHolder({ id }: LockIdentity): string {
+    return `SELECT 1 AS held FROM DUAL WHERE IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))}) IS NOT NULL`;
+  }
+
+  forceRelease({ id }: LockIdentity): string {
+    const { path } = this.table;
+    return compound([
+      `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
+      `IF holder IS NOT NULL THEN KILL CONNECTION holder; SELECT TRUE AS ended, holder AS session; END IF`,
+      // The holder's own lock on the row ends only with its transaction.
+      `FOR kept IN (${selectKept(this.table, id)}) DO
+        UPDATE ${path} SET held_until = 0 WHERE id = kept.id; SELECT TRUE AS ended; END FOR`,
+    ]);
+  }
+
+  cancelWait(tag: string): string {
+    const waits = `SELECT 1 FROM information_schema.PROCESSLIST
+      WHERE ID = waiter AND INFO LIKE '${WAITING}'`;
+    return compound([
+      `DECLARE waiter BIGINT DEFAULT IS_USED_LOCK(${tagLock(tag)})`,
+      `IF EXISTS (${waits}) THEN KILL QUERY waiter; END IF`,
+    ]);
+  }
+
+  endOrphan(tag: string): string {
+    return compound([
+      `DECLARE orphan BIGINT DEFAULT IS_USED_LOCK(${tagLock(tag)})`,
+      'IF orphan IS NOT NULL THEN KILL CONNECTION orphan; SELECT TRUE AS ended; END IF',
+    ]);
+  }
+
+  // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
+  lookAtWork(session: number, age: number): string {
+    return `SELECT 1 AS works FROM information_schema.PROCESSLIST p, information_schema.GLOBAL_STATUS u
+      WHERE p.ID = ${session} AND p.COMMAND NOT IN ('Sleep', 'Killed')
+        AND u.VARIABLE_NAME = 'UPTIME' AND u.VARIABLE_VALUE >= ${Math.floor(age / 1_000)}`;
+  }
+
+  endWork({ session }: Grant, tag: string, age: number): string {
+    const isAtWork = `EXISTS (${this.lookAtWork(session, age)}) AND IS_USED_LOCK(${tagLock(tag)}) = ${session}`;
+    return compound([`IF ${isAtWork} THEN KILL CONNECTION ${session}; END IF`]);
+  }
+}

@@ -1,0 +1,39 @@
+/** What a statement does: as its client says, or else as far as its SQL shows. */
+import type { Statement } from '../contracts/data-layer.js';
+import { isRead, mayRead, PLAIN_WRITE, statementsOf, tableWrittenBy, type SqlFamily } from './statements.js';
+
+export function onlyReads(statement: Statement): boolean {
+  if (typeof statement === 'string') return isRead(statement);
+  return statement.writes !== 'unknown' && statement.writes.length === 0;
+}
+
+/** The one answer to "does it write?". `maybe` is a SELECT that is there for its function, as `SELECT sell()` and `SELECT md5('a')` are. */
+export function effectOf(statement: Statement, family?: SqlFamily): 'none' | 'maybe' | 'rows' {
+  if (onlyReads(statement)) return 'none';
+  if (typeof statement !== 'string' || PLAIN_WRITE.test(statement)) return 'rows';
+  const parts = statementsOf(statement, family ?? (statement.includes('`') ? 'mysql' : 'postgres'));
+  const rest = parts.filter((each) => !isRead(each) && !NO_ROWS.test(each));
+  if (rest.length === 0) return 'none';
+  return rest.every((each) => SELECT.test(each)) ? 'maybe' : 'rows';
+}
+
+const SELECT = /^[\s(]*SELECT\b|^WITH\b(?![^]*\b(?:INSERT|UPDATE|DELETE|MERGE)\b)/i;
+
+/** How the statements begin that control a transaction, a cursor or the session. */
+const NO_ROWS = new RegExp(
+  String.raw`^(?:BEGIN|START|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|DECLARE|FETCH|CLOSE|SHOW|EXPLAIN(?![^]*\bANALYZE\b)|` +
+    String.raw`SET|RESET|DISCARD|USE|(?:UN)?LISTEN|UNLOCK|SELECT\s+(?:pg_catalog\.)?set_config|(?:SELECT|DO)\s+(?:GET|RELEASE)_\w*LOCKS?)\b`,
+  'i',
+);
+
+/** The tables of a write, in lower case. Undefined stands for unknown ones. */
+export function tablesWrittenBy(statement: Statement): readonly (string | undefined)[] {
+  if (typeof statement === 'string') return [tableWrittenBy(statement)];
+  return statement.writes === 'unknown' ? [undefined] : statement.writes.map((name) => name.toLowerCase());
+}
+
+/** @param table - the name of a table or view, without quotes */
+export function mayReadFrom(statement: Statement, table: string): boolean {
+  if (typeof statement === 'string') return mayRead(statement, table);
+  return statement.reads.some((name) => name.toLowerCase() === table.toLowerCase());
+}

@@ -1,0 +1,81 @@
+/** What a call or an own transaction may have stored, by the answers of `writeOf`. A write counts unless it is undone for certain. */
+import { processGlobal } from '../../utils/process-global.js';
+import { statementsOf } from '../../sql/statements.js';
+import { isRefusalOfServer } from '../state/failures.js';
+import type { Transaction } from '../state/transaction.js';
+import { SURE_WRITE, type SentStatement } from './sent-statement.js';
+
+export class Writes {
+  private readonly kept = new Set<string>();
+  /** The statements without an answer yet. */
+  private running: Map<SentStatement, string> | undefined;
+  /** Those in the transactions of transactional calls, which may still be rolled back. */
+  private joined: Map<Transaction, Set<string>> | undefined;
+
+  get all(): readonly string[] {
+    this.settleEnded();
+    const joined = [...(this.joined?.values() ?? [])].flatMap((writes) => [...writes]);
+    return [...this.kept, ...(this.running?.values() ?? []), ...joined];
+  }
+
+  /** Whether a further write in that transaction, or outside all, needs no record. */
+  isSure(joined: Transaction | undefined): boolean {
+    return (
+      this.kept.has(SURE_WRITE) ||
+      (joined !== undefined && this.joined?.get(joined)?.has(SURE_WRITE) === true)
+    );
+  }
+
+  add(writes: Iterable<string>): void {
+    for (const write of writes) this.kept.add(write);
+  }
+
+  addJoined(write: string, transaction: Transaction): void {
+    this.settleEnded();
+    const joined = (this.joined ??= new Map<Transaction, Set<string>>());
+    joined.getOrInsertComputed(transaction, () => new Set<string>()).add(write);
+  }
+
+  /** Sends a write, which counts for each owner unless the server refuses it. */
+  static async sendFor<T>(
+    owners: readonly Writes[],
+    write: string,
+    sent: SentStatement,
+    send: () => Promise<T>,
+  ): Promise<T> {
+    let isRefused = false;
+    for (const owner of owners) (owner.running ??= new Map()).set(sent, write);
+    try {
+      return await send();
+    } catch (error) {
+      isRefused = isRefusalOfServer(error) && isAtomic(sent);
+      throw error;
+    } finally {
+      for (const owner of owners) {
+        owner.running?.delete(sent);
+        if (!isRefused) owner.kept.add(write);
+      }
+    }
+  }
+
+  private settleEnded(): void {
+    for (const [transaction, writes] of this.joined ?? []) {
+      if (!transaction.hasEnded) continue;
+      if (transaction.isCommitted || !transaction.ending.isUndone(transaction.root)) this.add(writes);
+      this.joined?.delete(transaction);
+    }
+  }
+}
+
+/** A procedure, or a text of several statements, may have stored a part before its error. */
+function isAtomic({ statement, family }: SentStatement): boolean {
+  if (typeof statement !== 'string') return true;
+  const parts = family === undefined ? [] : statementsOf(statement, family);
+  return parts.length === 1 && /^(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|SELECT)\b/i.test(parts[0]);
+}
+
+const byOwner = processGlobal('writes', () => new WeakMap<object, Writes>());
+
+export function writesOf(owner: object): Writes {
+  return byOwner.getOrInsertComputed(owner, () => new Writes());
+}

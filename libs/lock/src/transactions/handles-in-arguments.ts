@@ -1,0 +1,50 @@
+/**
+ * Finds the transactions that a transactional call is given inside an argument, such as the context of a request.
+ *
+ * It finds a plain object's `manager`, and properties whose key is a `Symbol`, as in Vendure's `RequestContext`. Inside `outsideLocks()`,
+ * such a manager is ignored.
+ */
+import { isProxy } from 'node:util/types';
+import { leftLocksAt } from '../core/context/outside-locks.js';
+import { findHandleTarget, type HandleTarget } from './handle-registry.js';
+import { levelAround, type Transaction } from './state/transaction.js';
+
+/** The open transactions inside the arguments: per source, the first one. */
+export function findNestedHandles(args: readonly unknown[]): readonly HandleTarget[] {
+  const found: HandleTarget[] = [];
+  for (const arg of args) {
+    for (const value of valuesOf(arg)) {
+      const carried = findHandleTarget([value]);
+      if (carried === undefined || wasLeft(carried.transaction)) continue;
+      const { source } = carried.transaction.link;
+      if (!found.some(({ transaction }) => transaction.link.source === source)) found.push(carried);
+    }
+  }
+  return found;
+}
+
+/** The values of its own symbols, and the `manager` of a plain object. Runs no getter, and no trap of a proxy. */
+function valuesOf(arg: unknown): readonly unknown[] {
+  if (typeof arg !== 'object' || arg === null || isProxy(arg)) return [];
+  const names: PropertyKey[] = Object.getOwnPropertySymbols(arg);
+  // A repository or a service has a `manager`, too, but is no context.
+  if (Object.hasOwn(arg, 'manager') && isPlain(arg)) names.push('manager');
+  return names.map((name): unknown => Object.getOwnPropertyDescriptor(arg, name)?.value);
+}
+
+/** Each realm has an `Object.prototype` of its own, so this counts the prototypes. */
+function isPlain(object: object): boolean {
+  const prototype: unknown = Object.getPrototypeOf(object);
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
+
+/**
+ * Whether the running code has left a transaction since its begin, though it still passes the context on. It does so by
+ * `outsideLocks()`, or by a call with a transaction of its own, such as the handler of an event.
+ */
+function wasLeft({ begunAt, link }: Transaction): boolean {
+  const around = levelAround(link.source);
+  return (
+    begunAt <= leftLocksAt() || (around?.joinsAllQueries === true && begunAt < around.transaction.begunAt)
+  );
+}

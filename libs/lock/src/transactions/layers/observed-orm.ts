@@ -1,0 +1,129 @@
+/** An ORM or client without a data layer. The library changes none of its queries, but learns when a transaction begins and ends. */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { processGlobal } from '../../utils/process-global.js';
+import { valuesOf } from '../../core/features/events/listener-delay.js';
+import {
+  addContext,
+  type AmbientContext,
+  type PlacedCall,
+  type Placement,
+} from '../../core/context/outside-locks.js';
+import { placeIn } from '../handle-registry.js';
+import { TransactionSource } from '../state/transaction-source.js';
+import { Transaction } from '../state/transaction.js';
+import { ormsWithLayer } from './layer-observer.js';
+import type { WatchedTransaction } from './observed-transaction.js';
+
+/** What an ORM knows of its transactions, beyond their callbacks. */
+export interface OrmContext {
+  /**
+   * The outermost transaction that the ORM shows the running code, or one among the arguments of a locked method.
+   * `unseen`: there is one, but its end would not be reported.
+   */
+  current(args: readonly unknown[]): WatchedTransaction | 'unseen' | undefined;
+  leave?<T>(work: () => T): T;
+}
+
+interface Callback {
+  readonly orm: WatchedOrm;
+  readonly own: WatchedTransaction;
+}
+
+const watched = processGlobal('watched-orms', () => new WeakMap<object, object>());
+
+/** The transactions whose callbacks are around the running code, the outermost first. They get a frame only with their first lock. */
+const callbacks = processGlobal('callbacks', () => new AsyncLocalStorage<readonly Callback[] | undefined>());
+
+/** Keeps the locks that are taken inside an ORM's transaction until that ends. */
+export class WatchedOrm implements AmbientContext {
+  private readonly source = new TransactionSource();
+  private readonly context: OrmContext;
+
+  private constructor(
+    private readonly identity: object,
+    listen: (watcher: WatchedOrm) => OrmContext,
+  ) {
+    this.context = listen(this);
+  }
+
+  /**
+   * @param identity - by which its data layer is found, if it has one or gets one later
+   * @param listen - adds the hooks. It is called once per ORM.
+   */
+  static watch(identity: object, listen: (watcher: WatchedOrm) => OrmContext): void {
+    if (watched.has(identity) || ormsWithLayer.has(identity)) return;
+    watched.set(identity, addContext(new WatchedOrm(identity, listen)));
+  }
+
+  /** Then that layer sees its transactions. */
+  get hasLayer(): boolean {
+    return ormsWithLayer.has(this.identity);
+  }
+
+  /** Runs the callback of a transaction. */
+  enter<T>(own: WatchedTransaction, work: () => T): T {
+    const open = callbacks.getStore()?.filter((each) => !each.own.hasEnded) ?? [];
+    return callbacks.run([...open, { orm: this, own }], work);
+  }
+
+  leave<T>(work: () => T): T {
+    const inner = (): T => (this.hasLayer || !this.context.leave ? work() : this.context.leave(work));
+    return callbacks.getStore() === undefined ? inner() : callbacks.run(undefined, inner);
+  }
+
+  /**
+   * In each transaction around the running code, because any of them may get the call's writes, or end last. But the handler of an event
+   * leaves its sender's callbacks, and is in a transaction only if the event has that.
+   */
+  place(args: readonly unknown[], call?: PlacedCall): Placement | undefined {
+    if (this.hasLayer) return undefined;
+    const around = callbacks.getStore();
+    if (call?.isEvent !== true || around === undefined) return this.placeAmong(around, args, call);
+    const given = this.placeAmong([], [...args, ...args.flatMap(valuesOf)], call);
+    return (work) => callbacks.run(undefined, given === undefined ? work : () => given(work));
+  }
+
+  private placeAmong(
+    around: readonly Callback[] | undefined,
+    args: readonly unknown[],
+    call: PlacedCall | undefined,
+  ): Placement | undefined {
+    const shown = this.context.current(args);
+    if (call !== undefined) call.mayBeUnseen ||= shown === 'unseen';
+    const given = shown === 'unseen' ? undefined : shown;
+    if (around === undefined && given === undefined) return undefined;
+    const all = new Set(around?.filter(({ orm }) => orm === this).map(({ own }) => own));
+    if (given !== undefined) all.add(given);
+    const placements = [...all]
+      .filter((own) => !own.hasEnded && !own.isClaimed)
+      .map((own) => (own.transaction ??= this.transactionOf(own)))
+      .flatMap((transaction) => (transaction.frame === undefined && placeIn({ transaction })) || []);
+    if (placements.length === 0) return undefined;
+    return placements.reduce((outer, inner) => (work) => outer(() => inner(work)));
+  }
+
+  private transactionOf(own: WatchedTransaction): Transaction {
+    const isAmong = (values: readonly unknown[]): boolean => this.context.current(values) === own;
+    const { source } = this;
+    const { rawLevels } = own;
+    const noteNewLock = own.noteNewLock.bind(own);
+    return new Transaction({ begunBy: 'application', source, noteNewLock, isAmong, rawLevels });
+  }
+}
+
+/** The transactions that were begun without a callback, by their `tx`. */
+export const begunByHand = processGlobal('begun-by-hand', () => new WeakMap<object, WatchedTransaction>());
+
+/**
+ * For a library that is about to begin a transaction on a watched client, and reports that itself. If the returned function is called in
+ * the client's callback, or with a `tx` that was begun by hand, the transaction is left to that library.
+ */
+export function claimNextTransaction(): (tx: unknown) => WatchedTransaction | undefined {
+  const before = callbacks.getStore();
+  return (tx) => {
+    const now = callbacks.getStore();
+    const newest = now === before ? begunByHand.get(tx as object) : now?.at(-1)?.own;
+    if (newest !== undefined) newest.isClaimed = true;
+    return newest;
+  };
+}

@@ -1,0 +1,228 @@
+/** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
+import { READ_TIMEOUT } from '../../contracts/internal/database-client.js';
+import {
+  BROKEN_TRANSACTION,
+  DEADLOCKED_QUERY,
+  ENDING_STATEMENT,
+  FAILED_QUERY,
+  LockError,
+  LockLostError,
+  UNCONFIRMED_COMMIT,
+} from '../../contracts/lock-error.js';
+import { errorText, hasCode, isAnswerOfServer, wrappedErrorsOf } from '../../sql/failures.js';
+import {
+  DEADLOCK,
+  ENDED_EARLY,
+  ENDS_TRANSACTION,
+  IDLE_TOO_LONG,
+} from '../../sql/mysql-family/mysql-family.js';
+import { isSessionEnd, SESSION_ENDED } from '../../sql/postgres/postgres.js';
+import type { SqlFamily } from '../../sql/statements.js';
+import type { TransactionSource } from './transaction-source.js';
+
+/**
+ * What the server has rolled back after a statement has failed:
+ *
+ * - `transaction`: all of it. MySQL and MariaDB then store each later write by itself.
+ * - `level`: the newest savepoint, or without one the transaction. PostgreSQL refuses each statement until that is rolled back.
+ * - `unknown`: the error doesn't tell. It may be the client's own, or that of a procedure which has rolled back.
+ */
+export type Damage = 'transaction' | 'level' | 'unknown';
+
+export function damageOf(error: unknown, family: SqlFamily): Damage {
+  const has = (code: number | string): boolean => hasCode(error, code);
+  if (family === 'mysql')
+    return ENDS_TRANSACTION.some(has) || has(PRISMA_CONFLICT) ? 'transaction' : 'unknown';
+  const isRefusal =
+    wrappedErrorsOf(error).some(isRefusalOfPostgres) || has(PRISMA_CONFLICT) || has(PRISMA_DUPLICATE);
+  return isRefusal ? 'level' : 'unknown';
+}
+
+/** Whether the server has answered a statement with an error, and keeps the session. Prisma reports that alike for all databases. */
+export function isRefusalOfServer(error: unknown): boolean {
+  const isOfDriver = wrappedErrorsOf(error).some(({ originalCode }) =>
+    OF_MARIADB_DRIVER.test(String(originalCode)),
+  );
+  return (
+    !isOfDriver && !endsSession(error) && (isAnswerOfServer(error) || damageOf(error, 'postgres') === 'level')
+  );
+}
+
+/** The codes of the package `mariadb` itself, as for a closed socket. Prisma passes them on as it does those of the server. */
+const OF_MARIADB_DRIVER = /^45\d{3}$/;
+
+/** In these errors, Prisma's Rust engine drops the server's code. It never gives them without the server. */
+const [PRISMA_CONFLICT, PRISMA_DUPLICATE] = ['P2034', 'P2002'];
+
+/** Whether the server has rejected a statement, and keeps the session. Prisma has the server's code in `originalCode`. */
+function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
+  const state = severity === undefined ? originalCode : code;
+  return typeof state === 'string' && !isSessionEnd(severity, state);
+}
+
+/**
+ * Whether the error says that the connection is gone, or that the server is about to end it. `fatal` is a flag of `mysql2`, and
+ * postgres.js has a code of its own.
+ */
+export function endsSession(error: unknown): boolean {
+  return (
+    isSocketErrorOfPostgresJs(error) ||
+    wrappedErrorsOf(error).some(
+      ({ fatal, errno, code }) =>
+        fatal === true ||
+        errno === IDLE_TOO_LONG ||
+        code === 'CONNECTION_CLOSED' ||
+        SESSION_ENDED.test(String(code)),
+    )
+  );
+}
+
+/** postgres.js adds `parameters` to such an error, and reports it one turn of the event loop before it closes the connection. */
+export function isSocketErrorOfPostgresJs(error: unknown): boolean {
+  return wrappedErrorsOf(error).some(
+    ({ syscall, parameters }) => syscall !== undefined && parameters !== undefined,
+  );
+}
+
+/**
+ * Whether `pg` has given up after its `query_timeout`. The statement may still run, and `pg` never sends one that times out behind it.
+ *
+ * If that was a ROLLBACK, the connection's next user would commit the failed work. The data layers end such a connection, except:
+ * - in a transaction without a lock;
+ * - with TypeORM, on a query runner that the lock can't see, that is released before its ROLLBACK, or after `query('BEGIN')`;
+ * - with nestjs-cls, in a transaction that is begun on the client itself, or with the option `query`;
+ * - with Prisma, if the application wraps `PrismaPg` or its adapter;
+ * - with Kysely and MikroORM 7, which leave that to the package `kysely`. It does so in 0.28 from 0.28.19 on, and in 0.29 from 0.29.8 on.
+ *
+ * With Knex, a query that waits for the pool can fail when another call's BEGIN or ROLLBACK times out.
+ */
+export function isUnanswered(error: unknown): boolean {
+  return wrappedErrorsOf(error).some(({ message }) => String(message).endsWith(READ_TIMEOUT));
+}
+
+/** For the failed BEGIN of a client that gives its connection back without a ROLLBACK, and doesn't show that connection. */
+export function warnOfLateBegin(source: TransactionSource, error: unknown): void {
+  if (!isUnanswered(error)) return;
+  source.warnOnce(
+    "A BEGIN has timed out by pg's query_timeout, and its connection is back in the pool. If the BEGIN still arrives, later writes on " +
+      'that connection succeed, but may never be stored. Restart this process, and set statement_timeout with ALTER ROLE instead: see ' +
+      'docs/edge-cases/pools.md.',
+  );
+}
+
+/** Why the server no longer has a transaction. It becomes a `LockLostError`. */
+export interface Loss {
+  readonly reason: string;
+  /** What helps, where a retry doesn't. */
+  readonly remedy?: string | undefined;
+  /** Whether the database may have its writes all the same. */
+  readonly mayBeStored?: boolean;
+  readonly cause?: unknown;
+}
+
+/** The server has rolled back after this error of a query. Undefined stands for a query that the library has not seen. */
+export function failedQuery(error: unknown, family: SqlFamily): Loss {
+  const text = error === undefined ? '' : ` (${databaseTextOf(error)})`;
+  const reason = `${FAILED_QUERY}${text}, which ended it`;
+  if (hasCode(error, DEADLOCK)) return { ...DEADLOCKED, cause: error };
+  if (family === 'mysql' || CONFLICTS.some((code) => hasCode(error, code))) return { reason, cause: error };
+  // No `cause`, because it has the query's values, and the method has got that error already.
+  return { reason, remedy: RULE_4 };
+}
+
+/** The codes of PostgreSQL for a deadlock and for a serialization failure, and Prisma's for both. A retry helps with these. */
+const CONFLICTS = ['40P01', '40001', PRISMA_CONFLICT];
+
+const RULE_4 =
+  'PostgreSQL ends a transaction after any failed query, even if the error is caught. To catch the error and go ' +
+  'on, put that query into a nested transaction, which undoes only itself. Use the transaction method of your ' +
+  'database client, as in try { await db.transaction((tx) => tx.insert(…)) } catch { … }. Otherwise let the error through: ' +
+  'see rule 4 in docs/rules.md.';
+
+export const DEADLOCKED: Loss = { reason: DEADLOCKED_QUERY };
+
+export const ENDED_BY_STATEMENT: Loss = {
+  reason: `${ENDING_STATEMENT}, such as a procedure with COMMIT, ROLLBACK or DDL`,
+  remedy: 'Check what is stored, and run such statements outside transactional calls.',
+  mayBeStored: true,
+};
+
+export function unconfirmedCommit(error: unknown): Loss {
+  return {
+    reason: `${UNCONFIRMED_COMMIT} (${databaseTextOf(error)}), so it is unknown whether it was done`,
+    remedy: 'Check what is stored before you repeat the call.',
+    mayBeStored: true,
+    cause: error,
+  };
+}
+
+export function unusableConnection(error: unknown): Loss {
+  return { reason: `${BROKEN_TRANSACTION} (${databaseTextOf(error)})`, cause: error };
+}
+
+/** Whether this is how MySQL or MariaDB answers `SqlDatabase.beforeCommit` outside a transaction. */
+export function isOutsideTransaction(error: unknown): boolean {
+  // Some clients add the statement to each message, and it has that text in quotes.
+  const texts = wrappedErrorsOf(error).map(({ message }) =>
+    String(message).replaceAll(`'${ENDED_EARLY}`, ''),
+  );
+  return texts.some((text) => text.includes(ENDED_EARLY));
+}
+
+/**
+ * The same loss, in an error which says that the transaction was rolled back. The old error is not its cause, because that says otherwise.
+ * A cause that is itself a loss is copied in the same way. It stays a `LockLostError`, because programs read its `reason`.
+ */
+export function rolledBack(error: LockLostError): LockLostError {
+  const { reason, remedy, key, strategy } = error;
+  const cause = error.cause instanceof LockLostError ? rolledBack(error.cause) : error.cause;
+  return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack: true });
+}
+
+/** The same loss, with advice after its reason. A `remedy` would replace what the error says about a retry. */
+export function withAdvice(error: LockLostError, advice: string): LockLostError {
+  const { reason, remedy, key, strategy, cause, isRolledBack } = error;
+  if (reason.endsWith(advice)) return error;
+  return new LockLostError(`${reason}. ${advice}`, { key, strategy, remedy, cause, isRolledBack });
+}
+
+/** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */
+export function afterTheCommit(error: unknown, hook = 'a hook after the commit'): unknown {
+  const note = ` (in ${hook}: the transaction was committed)`;
+  if (error instanceof Error && !error.message.endsWith(note))
+    Reflect.set(error, 'message', error.message + note);
+  return error;
+}
+
+/** The failure of a transaction, if the error is an ORM's copy of it. MikroORM wraps all that a query throws in a class of its own. */
+export function asLockError(error: unknown, failure: Error | undefined): unknown {
+  if (failure === undefined || !(error instanceof Error)) return error;
+  return isCopyOfLoss(error) || error.message.includes(failure.message) ? failure : error;
+}
+
+/** Whether it is such a copy of a `LockLostError`, which has all its properties. */
+export function isCopyOfLoss(error: unknown): boolean {
+  const isForeign = error instanceof Error && !(error instanceof LockError);
+  return isForeign && 'isRolledBack' in error && 'code' in error && error.code === 'LOCK_LOST';
+}
+
+/**
+ * The message of the database, without the statement and its values. Prisma puts it on the last line, Knex after the statement and a
+ * dash, and the driver of MariaDB before the statement. Others wrap it.
+ */
+export function databaseTextOf(error: unknown): string {
+  if (!(error instanceof Error)) return String(error);
+  const {
+    original,
+    cause = original,
+    sqlMessage,
+  } = error as { original?: unknown; cause?: unknown; sqlMessage?: unknown };
+  if (cause instanceof Error) return databaseTextOf(cause);
+  if (typeof sqlMessage === 'string') return sqlMessage;
+  return (
+    errorText(error)
+      .trim()
+      .split(/\n| - /)
+      .pop() ?? ''
+  );
+}

@@ -1,0 +1,95 @@
+/**
+ * The nested calls and other work that have begun in a transaction and not ended, such as un-awaited listeners. The commit waits for
+ * them: see `Transaction.settle`.
+ */
+import type { CallNode } from '../../core/call-tree/frames.js';
+import type { Level } from './level.js';
+
+/** A nested call, or an operation of several queries, such as TypeORM's `save()`. */
+export type Member = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
+
+/**
+ * How often the commit's time limit may start again, for each of the calls that are pending at once. A listener may make several locked
+ * calls in a row, or emit further events. But an endless loop of calls must not keep the lock for ever.
+ */
+const MAX_RESTARTS_PER_CALL = 10;
+
+/** For how long after the start of the commit's wait those calls are counted. A listener may read a row before it makes its call. */
+const MAX_COUNTING_MS = 10_000;
+
+export class PendingWork {
+  /** Only an operation has a `level`. */
+  private readonly members = new Map<Member, { hasWritten: boolean; readonly level?: Level }>();
+  private calls = 0;
+  /** Set once the commit waits. Its times are by `performance.now()`. */
+  private wait:
+    | { readonly since: number; progressAt: number; mostCalls: number; restarts: number }
+    | undefined;
+
+  /** @param onEnd - called when a member has ended */
+  constructor(private readonly onEnd: () => void) {}
+
+  get isEmpty(): boolean {
+    return this.members.size === 0;
+  }
+
+  addCall(call: CallNode, hasWritten: boolean): void {
+    const known = this.members.get(call);
+    if (known !== undefined) return void (known.hasWritten ||= hasWritten);
+    this.members.set(call, { hasWritten });
+    this.calls += 1;
+    const { wait } = this;
+    if (wait !== undefined && performance.now() - wait.since < MAX_COUNTING_MS)
+      wait.mostCalls = Math.max(wait.mostCalls, this.calls);
+    void call.done().then(() => this.endCall(call));
+  }
+
+  /** The operation is pending until the returned function is called. */
+  addOperation(label: string, level: Level, hasWritten: boolean): () => void {
+    const member = { label, isDone: false };
+    this.members.set(member, { hasWritten, level });
+    return () => this.end(member);
+  }
+
+  /** Stops waiting for a call that has not ended. */
+  forget(call: CallNode): void {
+    this.members.delete(call);
+  }
+
+  private endCall(call: CallNode): void {
+    const { wait } = this;
+    this.calls -= 1;
+    if (wait !== undefined && wait.restarts < wait.mostCalls * MAX_RESTARTS_PER_CALL) {
+      wait.restarts += 1;
+      wait.progressAt = performance.now();
+    }
+    this.end(call);
+  }
+
+  private end(member: Member): void {
+    if (this.members.delete(member)) this.onEnd();
+  }
+
+  /**
+   * The time from which the commit's limit counts, by `performance.now()`: the first call of this method, and then the end of each call.
+   * The listeners of an import all start when its method ends, and take turns at its key, so together they may need minutes.
+   */
+  lastProgress(): number {
+    const now = performance.now();
+    return (this.wait ??= { since: now, progressAt: now, mostCalls: this.calls, restarts: 0 }).progressAt;
+  }
+
+  hasOperationIn(outer: Level): boolean {
+    return this.members.values().some(({ level }) => level?.isInside(outer) === true);
+  }
+
+  /** An unfinished member that has written. A commit would store only a part of its writes. */
+  get writer(): Member | undefined {
+    return this.members.entries().find(([member, { hasWritten }]) => hasWritten && !member.isDone)?.[0];
+  }
+
+  /** An unfinished listener that can write in this transaction only. After a commit, its writes would be refused. */
+  get listener(): Member | undefined {
+    return this.members.keys().find(({ commitsWithSender, isDone }) => commitsWithSender === true && !isDone);
+  }
+}

@@ -1,0 +1,200 @@
+import { clearInterval, setInterval, setTimeout } from 'node:timers';
+import { Logger } from '../../utils/logger.js';
+import { startInEmptyContext } from '../../utils/empty-context.js';
+
+/** A transactional call, while it has a connection of its own. */
+export interface ConnectedCall {
+  readonly pool: PoolWatch;
+  isOver: boolean;
+  hasOutsideWork: boolean;
+  /** Frees its place in the pool. Set while only its end hooks keep the connection. */
+  giveUp?: (() => unknown) | undefined;
+  /** One per piece of work of its end hooks. Each tells whether that work waits for a further connection now. */
+  hookWaits?: (() => boolean)[] | undefined;
+  /** Milliseconds for which one of them has said so, in a pool that stands still. */
+  hookWaited: number;
+}
+
+/** A pool that can be asked. */
+export interface LivePool {
+  size(): number;
+  /** Whether the driver shows its queue. */
+  hasQueue(): boolean;
+  /** The request that gets the next connection. The pool **stands still** while that is the same one. */
+  nextRequest(): object | undefined;
+  /** Whether a connection waits for the server. The pool may then move again by itself. */
+  runsQuery(): boolean;
+}
+
+/**
+ * Explains the two ways in which locks use up a pool:
+ *
+ * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its
+ *   queries, and no waiter ever gets the lock.
+ * - Transactional calls have all connections, and each awaits work that needs another one.
+ *
+ * If that work is an end hook's, the call can give up its connection. That costs the hook the tenant of its session, so it is the last
+ * resort. No pool knows whether the code that has its other connections waits, too: only a standstill shows that.
+ */
+export class PoolWatch {
+  live: LivePool | undefined;
+  private statedSize: number | undefined;
+  private readonly transactions = new Set<object>();
+  /** When they last may have filled the pool, by `performance.now()`. */
+  private filledAt = -Infinity;
+
+  private readonly calls = new Map<object, ConnectedCall>();
+  /** When a call last began, ended or started work outside, by `performance.now()`. */
+  private movedAt = 0;
+  private warnedAt = -Infinity;
+  private timer: NodeJS.Timeout | undefined;
+  private queueWatch: NodeJS.Timeout | undefined;
+
+  /** The most connections that the pool opens. Undefined if its client doesn't say. */
+  get size(): number | undefined {
+    return this.live?.size() ?? this.statedSize;
+  }
+
+  set size(size: number | undefined) {
+    this.statedSize = size;
+  }
+
+  get isFullOfCalls(): boolean {
+    return this.calls.size >= (this.size || Infinity);
+  }
+
+  beginCall(transaction: object): ConnectedCall {
+    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false, hookWaited: 0 };
+    this.calls.set(transaction, call);
+    this.noteMove();
+    return call;
+  }
+
+  /** Returns undefined for a transaction that no running call has begun. */
+  noteOutsideWork(transaction: object): ConnectedCall | undefined {
+    const call = this.calls.get(transaction);
+    if (call === undefined) return undefined;
+    call.hasOutsideWork = true;
+    this.noteMove();
+    return call;
+  }
+
+  endCall(transaction: object): void {
+    const call = this.calls.get(transaction);
+    if (call === undefined) return;
+    call.isOver = true;
+    call.giveUp = call.hookWaits = undefined;
+    this.calls.delete(transaction);
+    this.noteMove();
+  }
+
+  private noteMove(): void {
+    if (this.live?.hasQueue() === true) return void (this.queueWatch ??= this.watchQueue(this.live));
+    this.movedAt = performance.now();
+    if (this.timer === undefined) this.lookForHang();
+  }
+
+  /** Counts its looks instead of reading the clock, so that a pause of the process is no standstill. */
+  private watchQueue(pool: LivePool): NodeJS.Timeout {
+    let last: object | undefined;
+    let stillFor = 0;
+    return setInterval(() => {
+      if (this.calls.size === 0) return (this.queueWatch = void clearInterval(this.queueWatch));
+      const next = pool.nextRequest();
+      stillFor = next !== undefined && next === last ? stillFor + LOOK_MS : 0;
+      last = next;
+      // A running query may also wait for a row of code that waits for the pool, so it counts only for a while.
+      const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
+      if (!isSlow) this.lookAtHooks(stillFor > 0, pool.size());
+      if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
+        this.warn('the pool has given out none', stillFor);
+    }, LOOK_MS).unref();
+  }
+
+  /** Closes the connections of end hooks that have waited too long for a second one, so that their queries get a place in the pool. */
+  private lookAtHooks(isStill: boolean, size: number): void {
+    const waiting: ConnectedCall[] = [];
+    for (const call of this.calls.values()) {
+      if (isStill && call.hookWaits?.some((waits) => waits()) === true) waiting.push(call);
+      else call.hookWaited = 0;
+    }
+    const limit = waiting.length > size / 2 ? STANDSTILL_OF_HOOKS_MS : STANDSTILL_MS;
+    for (const call of waiting) call.hookWaited += LOOK_MS;
+    if (waiting.some(({ hookWaited }) => hookWaited >= limit)) for (const call of waiting) call.giveUp?.();
+  }
+
+  /** For a pool that can't be asked. */
+  private lookForHang(): void {
+    this.timer = undefined;
+    if (!this.mayHang) return;
+    const now = performance.now();
+    const left = Math.max(this.movedAt + HANG_MS, this.warnedAt + WARNING_INTERVAL_MS) - now;
+    if (left > 0) return void (this.timer = setTimeout(() => this.lookForHang(), left).unref());
+    this.warn('none has ended', now - this.movedAt, ON_THE_CLIENT);
+  }
+
+  private warn(symptom: string, duration: number, cause = ''): void {
+    this.warnedAt = performance.now();
+    const warning =
+      `Transactional calls have ${this.calls.size} of the pool's ${this.size ? `${this.size} ` : ''}connections, and ${symptom} for ` +
+      `${Math.round(duration / 1_000)} s. If they are only slow, shorten their work or enlarge the pool. ` +
+      `${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
+      "Start that work with afterCommit(), don't await it, or give it a pool of its own. With typeormLock(), other code may need more than " +
+      'the two connections that its calls leave: set maxConnections to less than half of the pool. See docs/edge-cases/pools.md.';
+    // The timer has the async context of one call, whose request a logger would name.
+    startInEmptyContext(() => new Logger('DistributedLock').warn(warning));
+  }
+
+  /** The size may be unknown, and other code may keep some of the connections. */
+  private get mayHang(): boolean {
+    const { calls, isFullOfCalls } = this;
+    if (isFullOfCalls && calls.size > 1) return true;
+    if (this.size === undefined && calls.size >= USUAL_SIZE) return true;
+    if (!isFullOfCalls && calls.size < Math.max(2, (this.size ?? 0) / 2)) return false;
+    for (const { hasOutsideWork } of calls.values()) if (!hasOutsideWork) return false;
+    return true;
+  }
+
+  /** Returns false if the transaction is counted already. */
+  add(transaction: object): boolean {
+    return this.transactions.size < this.transactions.add(transaction).size;
+  }
+
+  delete(transaction: object): void {
+    this.check();
+    this.transactions.delete(transaction);
+  }
+
+  /** The cause and remedy of a wait that began at this time, if they may have filled the pool since. */
+  adviceSince(time: number): string | undefined {
+    this.check();
+    if (this.filledAt < time) return undefined;
+    const cause =
+      this.size === undefined
+        ? 'Several transactions kept their connections while they waited for locks. If they filled the pool, the holder got'
+        : `Transactions with locks or waits for locks had all ${this.size} connections of the pool, so the holder may have got`;
+    return `${cause} none for its queries. Take the lock before the transaction, or enlarge the pool.`;
+  }
+
+  private check(): void {
+    if (this.transactions.size >= (this.size ?? 2)) this.filledAt = performance.now();
+  }
+}
+
+const ON_THE_CLIENT =
+  'With clsTransactions(), they may also wait for a query on the client itself, which needs a second connection. Send it through txHost.tx. ';
+
+const LOOK_MS = 100;
+
+/** If waiting hooks have most connections. A burst stops the pool several times, within the default `waitTime` of 5 s. */
+const STANDSTILL_OF_HOOKS_MS = 1_000;
+
+/** If other code has most of them. It may only be slow. */
+const STANDSTILL_MS = 3_000;
+
+/** The default of the pools of `pg`, `mysql2` and `mariadb`. */
+const USUAL_SIZE = 10;
+
+const HANG_MS = 10_000;
+
+const WARNING_INTERVAL_MS = 600_000;

@@ -1,0 +1,178 @@
+import { Logger } from '../../utils/logger.js';
+import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
+import { askFunctions, mayCall } from '../../sql/functions.js';
+import type { ConnectionQueue } from './connection-queue.js';
+import { Level, type SavepointMaker } from './level.js';
+import type { Link } from './link.js';
+import { SAVEPOINT_INTERLEAVE_DELAY_MS } from './interleave-delays.js';
+import { savepointBySql } from './savepoint.js';
+import type { Wording } from './transaction-source.js';
+
+/** For work that a transaction's code has not awaited. `afterCommit()` comes first, because only that waits for the commit. */
+export const UNAWAITED_ADVICE =
+  'An await is probably missing. Await that work before the method returns, or start it after the commit, with ' +
+  'afterCommit(() => …). If it must also run after a rollback, start it in outsideLocks(() => …)';
+
+/** What a {@link SavepointStack} needs of its transaction. */
+interface Owner {
+  readonly link: Link;
+  /** For messages. */
+  readonly name: string;
+  readonly wording: Wording;
+  fail(cause: Error): void;
+  refusal(): Error;
+  usageError(reason: string): Error;
+}
+
+/**
+ * Begins and ends the savepoints of one transaction in the database. `Transaction` decides when: the caller of each method has the
+ * connection.
+ */
+export class SavepointStack {
+  private count = 0;
+
+  constructor(
+    private readonly owner: Owner,
+    private readonly queue: ConnectionQueue,
+  ) {}
+
+  /** @param parent - the level whose code begins it */
+  async begin(parent: Level, isManual: boolean, make = this.nextMaker()): Promise<Level> {
+    const level = new Level(parent, this.queue.top, isManual);
+    level.call = holderAround(currentFrame());
+    this.queue.top = level;
+    try {
+      level.savepoint = await make(level);
+    } catch (error) {
+      this.pop(level);
+      throw error;
+    }
+    return level;
+  }
+
+  async release(level: Level, result: unknown): Promise<void> {
+    await this.sendRelease(level, result);
+    level.keep();
+    this.pop(level);
+  }
+
+  /** Releases the newest savepoint, and begins a new one for the same level. */
+  async restart(level: Level): Promise<void> {
+    await this.sendRelease(level);
+    level.passOn();
+    level.savepoint = level.handle = undefined;
+    level.savepoint = await this.nextMaker()(level).catch((error: unknown) => {
+      this.owner.fail(error as Error);
+      throw error;
+    });
+  }
+
+  /** Rolls back a level and those inside it. Never rejects: if they can't be undone alone, the whole transaction fails. */
+  async rollBack(level: Level, error: unknown): Promise<void> {
+    const { owner, queue } = this;
+    const { savepoints } = queue;
+    const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
+    if (undone.length === 0) return;
+    try {
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw undidOthers(owner);
+      for (const { savepoint } of undone.slice(0, -1)) {
+        if (savepoint?.isOfClient === true) await savepoint.rollBack(owner.refusal());
+      }
+      await level.savepoint?.rollBack(error);
+      for (const each of undone) this.pop(each);
+      const reads = undone.flatMap((each) => each.doubtfulReads);
+      const functions = reads.length === 0 ? [] : await this.askFunctions();
+      if (reads.some((sql) => mayCall(sql, functions))) throw undidOthers(owner);
+      if (queue.wasReadBeside(level)) warnOfRead(owner);
+      owner.link.savepointUndone?.();
+    } catch (failure) {
+      owner.fail(failure as Error);
+    }
+  }
+
+  /**
+   * Runs a late read of a savepoint that was rolled back. It may write through a function, so it gets a savepoint that is rolled back
+   * too. Only PostgreSQL can also make that read-only.
+   */
+  async withoutWrites<T>(read: () => Promise<T>): Promise<T> {
+    const { owner } = this;
+    const level = await this.begin(this.queue.top, false);
+    try {
+      if (owner.link.family === 'postgres') await owner.link.send?.('SET TRANSACTION READ ONLY');
+      return await read();
+    } finally {
+      level.state = 'undone';
+      await this.rollBack(level, owner.refusal());
+    }
+  }
+
+  /** The functions of the database that may write. Its source remembers the answer. */
+  async askFunctions(): Promise<readonly string[]> {
+    const { link } = this.owner;
+    if (link.family === undefined) return [];
+    const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
+    if (link.source !== undefined) link.source.functions = functions;
+    return functions;
+  }
+
+  warnOfSecondManual(): void {
+    const { link, wording } = this.owner;
+    link.source?.warnOnce(
+      `In ${this.queue.top.call?.label ?? 'a transaction'}, a second transaction without a callback has waited ` +
+        `${SAVEPOINT_INTERLEAVE_DELAY_MS / 1_000} s for the end of the first. Both are savepoints on one connection, and without a callback ` +
+        `the library can't tell a nested one from a parallel one. ${wording.useCallback}.`,
+    );
+  }
+
+  /** The commit has waited in vain for the newest savepoint, which has only read. */
+  warnOfOpenSavepoint(): void {
+    const { link, wording } = this.owner;
+    const { call, isManual } = this.queue.top;
+    if (call === undefined) return;
+    const [what, cure] = isManual
+      ? [wording.manual, `Look for a return that skips its commit or rollback. ${wording.useCallback}`]
+      : ['a nested transaction', UNAWAITED_ADVICE];
+    link.source?.warnOnce(
+      `${call.label} has left ${what} open, so the commit has waited for seconds, and then rolled back its savepoint. ${cure}.`,
+    );
+  }
+
+  private nextMaker(): SavepointMaker {
+    const { link } = this.owner;
+    const bySql: SavepointMaker = () =>
+      savepointBySql((sql) => link.send?.(sql), `lock_level_${(this.count += 1)}`);
+    return link.nextSavepoint?.() ?? bySql;
+  }
+
+  private async sendRelease(level: Level, result?: unknown): Promise<void> {
+    try {
+      await level.savepoint?.release(result);
+    } catch (error) {
+      if (level.savepoint?.isOfClient === true) {
+        level.state = 'undone';
+        await this.rollBack(level, error);
+      }
+      throw error;
+    }
+  }
+
+  private pop(level: Level): void {
+    this.queue.top = level.enclosing ?? level;
+    this.owner.link.savepointEnded?.();
+    this.queue.regroup();
+    level.ended.set(level.state === 'kept');
+  }
+}
+
+function undidOthers(owner: Owner): Error {
+  return owner.usageError(
+    'a nested transaction was rolled back, and with it the work of code that ran beside it. Send that work through ' +
+      `${owner.wording.handle}, or start it after that transaction has ended`,
+  );
+}
+
+function warnOfRead({ name, wording: { manual, useCallback, handle } }: Owner): void {
+  new Logger('DistributedLock').warn(
+    `In the ${name}, ${manual} has rolled back changes that a read beside it may have seen. ${useCallback}, or read through ${handle}.`,
+  );
+}

@@ -1,0 +1,78 @@
+/** How a savepoint is made and ended: by statements of the library, or by the client's own nested transaction. */
+import { AsyncResource } from 'node:async_hooks';
+import { currentFrame, runAt } from '../../core/call-tree/frames.js';
+
+/** An open savepoint. The caller of `release` and `rollBack` has the connection. */
+export interface Savepoint {
+  /** Whether the client ends it. Then it counts as rolled back after a failed release, and is rolled back before the one around it. */
+  readonly isOfClient: boolean;
+  /** Runs the work of the savepoint. */
+  enter<T>(work: () => T): T;
+  release(result?: unknown): Promise<unknown>;
+  rollBack(error: unknown): Promise<unknown>;
+  /** What its caller gets, after its work has failed with this error. */
+  answer(error: unknown): Promise<unknown>;
+}
+
+/** @param staysAfterRollback - whether a rollback leaves it unreleased, as TypeORM's does */
+export async function savepointBySql(
+  send: (sql: string) => Promise<unknown> | undefined,
+  name: string,
+  staysAfterRollback = false,
+): Promise<Savepoint> {
+  const release = async (): Promise<unknown> => send(`RELEASE SAVEPOINT ${name}`);
+  await send(`SAVEPOINT ${name}`);
+  return {
+    isOfClient: false,
+    enter: (work) => work(),
+    release,
+    async rollBack() {
+      await send(`ROLLBACK TO SAVEPOINT ${name}`);
+      if (!staysAfterRollback) await release();
+    },
+    answer: (error) => Promise.reject(error),
+  };
+}
+
+/**
+ * Lets a client run its nested transaction around a callback that waits, so that the client sends its statements only while the
+ * savepoint has the connection. If the whole transaction ends first, the callback never ends, and the client sends nothing more.
+ *
+ * @param onEarlyEnd - called if the client ends it before the callback has ended, because the application has told it so
+ */
+export function savepointByClient(
+  nest: (callback: () => Promise<unknown>) => PromiseLike<unknown>,
+  onEarlyEnd: () => void,
+): Promise<Savepoint> {
+  let isEnding = false;
+  return new Promise((opened, failed) => {
+    const callback = (): Promise<unknown> =>
+      new Promise((resolve, reject) => {
+        // The client may keep its transaction or a trace in the async context of the callback.
+        const context = new AsyncResource('Savepoint');
+        let rollback: { readonly error: unknown } | undefined;
+        opened({
+          isOfClient: true,
+          enter(work) {
+            const frame = currentFrame();
+            return context.runInAsyncScope(() => runAt(frame, work));
+          },
+          release(result) {
+            isEnding = true;
+            resolve(result);
+            return outcome;
+          },
+          rollBack(error) {
+            isEnding = true;
+            rollback = { error };
+            reject(error);
+            return outcome.catch(() => undefined);
+          },
+          answer: (error) =>
+            rollback !== undefined && rollback.error === error ? outcome : Promise.reject(error),
+        });
+      });
+    const outcome = Promise.resolve(nest(callback));
+    void outcome.then(undefined, failed).then(() => isEnding || onEarlyEnd());
+  });
+}

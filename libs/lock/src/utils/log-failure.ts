@@ -1,0 +1,92 @@
+import { ConsoleLogger, type Logger, type LoggerService } from '@nestjs/common';
+import { unbound } from './provider-proxies.js';
+
+const MAX_CAUSES = 4;
+const NO_MESSAGE = '(an object without a message)';
+
+/** A subclass of Nest's logger that overrides one of these may drop an error, or pass it on to another logger. */
+const PRINTING_METHODS = [
+  'error',
+  'printMessages',
+  'printAsJson',
+  'getJsonLogObject',
+  'serializeError',
+  'formatMessage',
+  'stringifyMessage',
+];
+
+/** An error, or one of its causes. */
+interface Failure {
+  readonly message: string;
+  readonly stack: string;
+}
+
+/**
+ * Logs a failure that no caller gets. The text has the stacks, because nestjs-pino drops an error behind a text, and nest-winston
+ * drops its message. The error's other properties stay out of the text, where no logger could redact them.
+ *
+ * Nest's own logger gets only what it would not print by itself.
+ */
+export function logFailure(logger: Logger, text: string, error: unknown): void {
+  const failures = failuresOf(error);
+  const withStacks = `${text} ${failures.map(wholeOf).join('\nCaused by: ')}`;
+  // Nest 10, which has no JSON format, prints an error without its stack and causes. JSON has nothing of another realm's error.
+  const forNest = (printer: ConsoleLogger): string =>
+    'printAsJson' in printer && error instanceof Error
+      ? [text, ...failures.flatMap(missingMessageOf)].join(' ')
+      : withStacks;
+  logError(logger, withStacks, forNest, error);
+}
+
+/**
+ * Logs a text at the level `error`. Other loggers than Nest's own get a `%` doubled where it looks like a placeholder, because pino
+ * would replace the `%j` of `LIKE '%john%'`, or of a key, with the next argument.
+ *
+ * With `bufferLogs`, the application sets its logger after this call. So the choice is made in `localInstance`, which Nest reads when it
+ * prints the line.
+ */
+export function logError(
+  logger: Logger,
+  text: string,
+  forNest: (printer: ConsoleLogger) => string = () => text,
+  ...more: readonly unknown[]
+): void {
+  const localInstance = (): Pick<LoggerService, 'error'> | undefined => {
+    const printer: LoggerService | undefined = logger.localInstance;
+    if (!printsAsNest(printer)) return printer;
+    return { error: (_text: unknown, ...rest: unknown[]) => printer.error(forNest(printer), ...rest) };
+  };
+  const choosing = Object.create(logger, { localInstance: { get: localInstance } }) as Logger;
+  choosing.error(text.replace(/%(?=[%dfijoOs])/g, '%%'), ...more);
+}
+
+function printsAsNest(printer: LoggerService | undefined): printer is ConsoleLogger {
+  return (
+    printer instanceof ConsoleLogger &&
+    PRINTING_METHODS.every(
+      (name) => unbound(printer, name as keyof ConsoleLogger) === Reflect.get(ConsoleLogger.prototype, name),
+    )
+  );
+}
+
+function failuresOf(error: unknown, depth = 0): readonly Failure[] {
+  if (Object(error) !== error) return [{ message: String(error), stack: String(error) }];
+  try {
+    const { message, stack, cause } = error as Readonly<Record<string, unknown>>;
+    const reason = typeof message === 'string' ? message : NO_MESSAGE;
+    const causes = cause === undefined || depth === MAX_CAUSES ? [] : failuresOf(cause, depth + 1);
+    return [{ message: reason, stack: typeof stack === 'string' ? stack : reason }, ...causes];
+  } catch {
+    // A getter has thrown, and no caller could catch that either.
+    return [{ message: NO_MESSAGE, stack: NO_MESSAGE }];
+  }
+}
+
+/** The stacks of Sequelize lack the message. */
+function missingMessageOf({ message, stack }: Failure): readonly string[] {
+  return stack.includes(message) ? [] : [message];
+}
+
+function wholeOf(failure: Failure): string {
+  return [...missingMessageOf(failure), failure.stack].join('\n');
+}

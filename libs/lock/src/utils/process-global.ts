@@ -1,0 +1,27 @@
+/**
+ * A process can load one release twice: pnpm installs it once per set of peers, a bundle can have both builds, and Jest's `resetModules`
+ * loads it anew. Such copies share their state, so that a call of one joins the transaction of another.
+ *
+ * Two releases would miss each other's transactions, so the one that loads second throws.
+ */
+
+/** The build replaces it by the version and a digest of the source, because installs from git can differ within a version. */
+const BUILD = 'unbuilt';
+
+const globals = globalThis as unknown as Record<symbol, unknown>;
+
+/** Marks a process that has a release. */
+const TAKEN = Symbol.for('nestjs-distributed-lock:versions');
+const STATE = Symbol.for(`nestjs-distributed-lock@${BUILD}`);
+
+/** A value that all copies share. */
+export function processGlobal<T>(name: string, make: () => T): T {
+  if (TAKEN in globals && !(STATE in globals)) {
+    throw new Error(
+      `This process loads nestjs-distributed-lock ${BUILD} and another release. A call of one would not join a transaction of the ` +
+        'other. Install only one: "npm ls nestjs-distributed-lock" shows both.',
+    );
+  }
+  globals[TAKEN] = true;
+  return (((globals[STATE] ??= {}) as Record<string, unknown>)[name] ??= make()) as T;
+}
