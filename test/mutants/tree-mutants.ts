@@ -116,7 +116,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'runs afterCommit after a rollback',
-    ['core/context/outside-locks', "if (outcomes.includes('undone')) return;", ''],
+    ['core/context/after-commit', "if (outcomes.includes('undone')) return;", ''],
     'afterCommit never runs',
     /Expected number of calls: 0/,
   ),

@@ -2,7 +2,7 @@ import { isProxy } from 'node:util/types';
 import { attempt, ownValue } from '../utils/provider-proxies.js';
 import { processGlobal } from '../utils/process-global.js';
 import { runAt } from '../core/call-tree/frames.js';
-import type { Placement } from '../core/context/outside-locks.js';
+import type { Placement } from '../core/context/ambient-contexts.js';
 import type { Level } from './state/level.js';
 import type { Transaction } from './state/transaction.js';
 

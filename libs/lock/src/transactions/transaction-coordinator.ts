@@ -4,7 +4,7 @@ import type { HoldingCall } from '../core/call/holding-call.js';
 import type { CallTransactions, Coordinator } from '../core/call/transaction-port.js';
 import type { CallSpec } from '../core/call/call-spec.js';
 import { currentFrame, runAt } from '../core/call-tree/frames.js';
-import { ambientTransactionRunner } from '../core/context/outside-locks.js';
+import { ambientTransactionRunner } from '../core/context/ambient-contexts.js';
 import { findHandleTarget, failedAmong, levelOf, type HandleTarget } from './handle-registry.js';
 import { findNestedHandles } from './handles-in-arguments.js';
 import { isLevelFrame } from './state/transaction.js';

@@ -14,7 +14,7 @@ import {
 import { runAsStoreRequest, type TreeNode } from './frames.js';
 import type { TimeLimit } from './time-limit.js';
 import { TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
-import { Latch } from './wait-graph.js';
+import { Latch } from '../../utils/promises.js';
 
 /** A lock that a store has granted. Its first hold and all borrowers of that share it. */
 export interface Granted {

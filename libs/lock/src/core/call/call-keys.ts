@@ -5,6 +5,7 @@ import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
 import { currentFrame, isCall } from '../call-tree/frames.js';
 import type { CallSpec } from './call-spec.js';
+import type { RowStrategy } from '../../contracts/internal/strategy-capabilities.js';
 
 /** A key that a call takes. */
 export interface CallKey {
@@ -80,15 +81,6 @@ export function keysToTake(
 /** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
 export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy, key: string): boolean {
   return locksInTransaction === true && resources.includes(resourceOf(key));
-}
-
-/** `typeormLock()` has these methods. It knows its columns once it is connected. */
-export interface RowStrategy extends LockStrategy {
-  whyNeverLocked?(template: string): string | undefined;
-  textColumnOf?(resource: string): string | undefined;
-  /** The name of the entity whose rows the keys of a resource lock. */
-  entityOf?(resource: string): string | undefined;
-  isOnMysql?(): boolean;
 }
 
 /** @throws {LockConfigurationError} a call with `holdAtLeast` would run once per spelling of its row's value. */

@@ -10,12 +10,12 @@ import { LockConfigurationError, type LockBusyError } from '../../contracts/lock
 import type { Settings } from '../../contracts/options/settings.js';
 import { limitsWait } from '../features/events/event-waits.js';
 import type { EventSource } from '../call/call-spec.js';
-import { rejectLazyResult } from '../execution/lock-executor.js';
 import { FixedKeys } from '../features/jobs/static-job-keys.js';
 import { watched } from '../features/jobs/job-call-observer.js';
 import { batchKeepsNoWrites, batchMethodOf, partOf, withoutBatch } from './batch-method.js';
 import { eventTestOf, handleEvent } from '../features/events/event-handlers.js';
-import { addLockedMethod, hostOf } from './lock-host.js';
+import { hostOf } from './lock-host.js';
+import { addLockedMethod } from './locked-method-registry.js';
 import type {
   BatchOption,
   BatchSize,
@@ -27,8 +27,15 @@ import type {
 import { compileKey } from './method-key.js';
 import { parameterNames } from './parameter-names.js';
 import { isProcessor, processJob } from '../features/events/bullmq-processors.js';
-
-type Method = (this: unknown, ...args: unknown[]) => unknown;
+import {
+  ASYNC_FUNCTION,
+  copyFunctionMetadata,
+  labelOf,
+  lockableMethod,
+  promised,
+  replaceMethod,
+  type Method,
+} from './method-wrapping.js';
 
 /**
  * Runs a method one call at a time per key: on all servers, or in this process only, depending on the strategy.
@@ -188,59 +195,6 @@ function hasSchedule(self: object | undefined, propertyKey: string | symbol): bo
   return typeof method === 'function' && Reflect.hasMetadata('SCHEDULER_TYPE', method);
 }
 
-/**
- * The compiler puts the wrapper on the prototype only after the last decorator. But some decorators read `target[key]`, to give it
- * a guard's roles or to subscribe it. Above the lock, they would get a method that is no longer in use.
- */
-export function replaceMethod(
-  target: object,
-  propertyKey: string | symbol,
-  descriptor: PropertyDescriptor,
-  wrapper: Method,
-): void {
-  descriptor.value = wrapper;
-  if (Object.hasOwn(target, propertyKey)) Reflect.set(target, propertyKey, wrapper);
-}
-
-export function labelOf(target: object, propertyKey: string | symbol): string {
-  const owner = typeof target === 'function' ? target : target?.constructor;
-  return `${owner?.name || '(a class without a name)'}.${String(propertyKey)}`;
-}
-
-const ASYNC_FUNCTION = Object.getPrototypeOf(async () => {}) as object;
-
-/** The classes of `function*` and `async function*`, which have no name of their own. */
-const GENERATORS = [function* () {}, async function* () {}].map(({ constructor }) => constructor);
-
-export function lockableMethod(
-  target: object,
-  descriptor: PropertyDescriptor | undefined,
-  label: string,
-): Method {
-  if (typeof descriptor === 'undefined' && typeof target === 'function') {
-    throw new LockConfigurationError(
-      'A locked class was compiled with standard decorators, which Nest does not use. Set "experimentalDecorators": true in tsconfig.json.',
-    );
-  }
-  const method: unknown = descriptor?.value;
-  if (typeof method !== 'function') {
-    throw new LockConfigurationError(
-      `${label} can't be locked: it is no method. Turn the property or accessor into an async method.`,
-    );
-  }
-  if (typeof target === 'function') {
-    throw new LockConfigurationError(
-      `${label} can't be locked: a static method belongs to no application. Make it a method of a provider, or use LockService.run.`,
-    );
-  }
-  if (GENERATORS.some((kind) => method instanceof kind)) {
-    throw new LockConfigurationError(
-      `${label} can't be locked: a generator runs after the call has returned. Return a Promise, or use LockService.observe for a stream.`,
-    );
-  }
-  return method as Method;
-}
-
 /** The same object for all calls, unless `whenBusy` needs their arguments. */
 function callOptions({ whenBusy, ...others }: MethodLockOptions): (args: readonly unknown[]) => LockOptions {
   if (typeof whenBusy !== 'function') {
@@ -249,31 +203,4 @@ function callOptions({ whenBusy, ...others }: MethodLockOptions): (args: readonl
   }
   const answer = whenBusy as (error: LockBusyError, ...args: unknown[]) => unknown;
   return (args) => ({ ...others, whenBusy: (error) => answer(error, ...args) });
-}
-
-function promised(result: unknown, label: string): Promise<unknown> {
-  if (typeof (result as PromiseLike<unknown> | null | undefined)?.then === 'function')
-    return result as Promise<unknown>;
-  // An Observable has its own advice.
-  rejectLazyResult(result, label);
-  throw new LockConfigurationError(
-    `${label} returned no promise, so the end of its work is unknown. The method itself has run. Make it async.`,
-  );
-}
-
-/** Properties that every function has of its own. */
-const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller']);
-
-/**
- * Copies name, length, own properties and Reflect metadata, so that `@Get`, `@Cron`, `@OnEvent` or guards below find what they
- * left on the method. That includes inherited metadata, because the wrapper of `@toss/nestjs-aop` has the method as its prototype.
- */
-export function copyFunctionMetadata(from: object, to: object): void {
-  for (const key of Reflect.ownKeys(from)) {
-    const descriptor = Reflect.getOwnPropertyDescriptor(from, key);
-    if (descriptor !== undefined && !OWN_TO_EACH.has(key)) Object.defineProperty(to, key, descriptor);
-  }
-  for (const key of Reflect.getMetadataKeys(from) as unknown[]) {
-    Reflect.defineMetadata(key, Reflect.getMetadata(key, from), to);
-  }
 }

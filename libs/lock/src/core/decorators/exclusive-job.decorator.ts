@@ -2,9 +2,11 @@ import type { OptionNames } from '../../contracts/options/known-options.js';
 import { checkDuration, WORK_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { isUnset, valueOf, type Settings } from '../../contracts/options/settings.js';
-import { labelOf, lockDecorator } from './distributed-lock.decorator.js';
+import { lockDecorator } from './distributed-lock.decorator.js';
+import { labelOf } from './method-wrapping.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
-import { lockedMethodsOf, type LockedMethod } from './lock-host.js';
+import { lockedMethodsOf } from './locked-method-registry.js';
+import { type LockedMethod } from './locked-method-registry.js';
 import { compileKey, type MethodKey } from './method-key.js';
 import { parameterNames } from './parameter-names.js';
 

@@ -11,12 +11,10 @@ import { pretendLocks } from '../context/unlocked-test-calls.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../service/leader-election.js';
 import type { Lease } from '../call/lease.js';
 import type { LeadOptions } from '../service/lock.service.js';
-import {
-  copyFunctionMetadata,
-  labelOf,
-  lockableMethod,
-  replaceMethod,
-} from './distributed-lock.decorator.js';
+import { copyFunctionMetadata } from './method-wrapping.js';
+import { lockableMethod } from './method-wrapping.js';
+import { labelOf } from './method-wrapping.js';
+import { replaceMethod } from './method-wrapping.js';
 import { injectHost, isUnlocked } from './lock-host.js';
 import { compileKey, type MethodKey } from './method-key.js';
 

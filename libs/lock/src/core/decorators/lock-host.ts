@@ -3,7 +3,7 @@ import { runUnlockedCall } from '../context/unlocked-test-calls.js';
 import { keysToTake, typedKeys } from '../call/call-keys.js';
 import type { CallSpec } from '../call/call-spec.js';
 import type { LockRuntime } from '../runtime/lock-runtime.js';
-import { LOCK_DEFAULTS, type LockOptions } from '../../contracts/options/lock-options.js';
+import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { unbound } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
@@ -12,7 +12,7 @@ import { processGlobal } from '../../utils/process-global.js';
 const MAX_START_WAIT = 30_000;
 
 /** Marks a real host. The mock of a test has functions as properties, never `true`. */
-const IS_HOST = Symbol.for('nestjs-distributed-lock:is-host');
+export const IS_HOST = Symbol.for('nestjs-distributed-lock:is-host');
 
 /**
  * Runs the locked methods of one application. Nest injects it into every object with locked methods, so that several
@@ -70,7 +70,7 @@ export const LOCK_HOST = processGlobal<new () => object>('host-token', () => cla
  * The property of an object that has its host. A symbol can't collide with a member. Nest prints its text when it finds no host to
  * inject, so the text says how to provide one.
  */
-const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add one line:
+export const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add one line:
 
   root module of the application   imports: [LockModule.forRoot({ strategy: … })]
   testing module                   imports: [LockTestingModule.forTest()]
@@ -132,47 +132,4 @@ export function hostOf(instance: object | undefined, label: string): Host {
           'onModuleInit() or later. If you need useFactory or useValue, provide this object itself, not one that holds or ' +
           'makes it, import LockModule, and call the method after app.init().',
   );
-}
-
-/** A locked method, for the checks when the application starts. */
-export interface LockedMethod {
-  /** For example `StockService.decrease`. */
-  readonly label: string;
-  readonly propertyKey: string | symbol;
-  /** The first segments of its keys that are the same at every call. */
-  readonly resources: readonly string[];
-  /** Its keys as written. Undefined for a function. */
-  readonly template?: string | undefined;
-  /** The function that makes its keys. Undefined for templates. */
-  readonly keyFunction?: object | undefined;
-  readonly options: Omit<LockOptions, 'whenBusy'>;
-  /** The options as the user wrote them, with or without units. */
-  readonly settings?: object;
-  readonly hasBatch?: boolean;
-}
-
-/** A method or route, with all its locks. */
-export type LockedPlace = readonly [label: string, locks: readonly LockedMethod[]];
-
-/** In the metadata of the class, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
-const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
-
-/** Records a locked method of a class, and lets Nest inject the host into the objects of the class. */
-export function addLockedMethod(prototype: object, method: LockedMethod): void {
-  const owner = prototype.constructor;
-  Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
-  injectHost(prototype, HOST);
-  // Nest assigns the property. The setter hides it from code that inspects, spreads or compares the object.
-  Object.defineProperty(prototype, HOST, {
-    configurable: true,
-    set(this: object, host: Host) {
-      // The mock of a host would never run the method.
-      setHost(this, (host as Partial<LockHost>)[IS_HOST] === true ? host : UNLOCKED);
-    },
-  });
-}
-
-/** The locked methods that a class itself declares, without those of its parents. */
-export function lockedMethodsOf(owner: object): readonly LockedMethod[] {
-  return (Reflect.getOwnMetadata(LOCKED_METHODS, owner) as readonly LockedMethod[] | undefined) ?? [];
 }

@@ -5,7 +5,8 @@
  */
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { lockedMethodsOf, type LockedMethod } from './lock-host.js';
+import { lockedMethodsOf } from './locked-method-registry.js';
+import { type LockedMethod } from './locked-method-registry.js';
 import { EVENT_WAIT_MS, limitsWait } from '../features/events/event-waits.js';
 
 /** @throws {LockConfigurationError} a handler's lower lock gives up sooner than the top one, although its decorator doesn't ask for that. */

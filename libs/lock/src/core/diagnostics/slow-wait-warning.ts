@@ -9,14 +9,8 @@ import { Logger } from '../../utils/logger.js';
 import { startInEmptyContext } from '../../utils/empty-context.js';
 import type { AcquiredLocks, CallList, TrackedLock } from './lock-tracker.js';
 import { Throttle } from '../../utils/log-throttle.js';
-import {
-  adviceOnKeyless,
-  adviceOnLease,
-  adviceOnNesting,
-  adviceOnPool,
-  isNested,
-  type PooledStrategy,
-} from './wait-advice.js';
+import { adviceOnKeyless, adviceOnLease, adviceOnNesting, adviceOnPool, isNested } from './wait-advice.js';
+import { type PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME = 1_000;

@@ -83,18 +83,6 @@ export function adviceOnPool(frame: Frame | undefined, since: number): string | 
     .find((advice) => advice !== undefined);
 }
 
-/** A strategy of the library that shares the application's pool. */
-export interface PooledStrategy extends LockStrategy {
-  /** How many connections its calls may use. Undefined before the first call. */
-  readonly connections?: number | undefined;
-  /** Whether the calls that wait for a key do so because they get no connection. */
-  lacksConnection?(key: string): boolean;
-  /** Whether the first call that waits for a key does so in the database, and keeps a connection meanwhile. */
-  waitsWithConnection?(key: string): boolean;
-  /** Cause and remedy of a long wait, if requests wait for that pool now. */
-  adviceOnPool?(key?: string): string | undefined;
-}
-
 function adviceOnManual(strategy: LockStrategy, key: string): string | undefined {
   if (!isKeptByManual(strategy, key)) return undefined;
   return (

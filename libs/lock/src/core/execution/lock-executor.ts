@@ -16,7 +16,7 @@ import {
   LockUnavailableError,
 } from '../../contracts/lock-error.js';
 import { eventOf } from '../../contracts/lock-events.js';
-import { ambientTransactionRunner } from '../context/outside-locks.js';
+import { ambientTransactionRunner } from '../context/ambient-contexts.js';
 import { typedKeys } from '../call/call-keys.js';
 import type { MethodHooks } from '../call/transaction-port.js';
 import { holdThrough } from './instrumentation-calls.js';

@@ -9,7 +9,7 @@ import type { Hold } from '../call-tree/hold.js';
 import type { Lender } from '../call-tree/reentrancy.js';
 import { TimeLimit } from '../call-tree/time-limit.js';
 import { scopeAround } from '../call-tree/transaction-scope.js';
-import { Latch } from '../call-tree/wait-graph.js';
+import { Latch } from '../../utils/promises.js';
 import type { CallKey } from '../call/call-keys.js';
 import type { PoolWait } from '../call/holding-call.js';
 import type { CallTransactions, Coordinator, MethodHooks } from '../call/transaction-port.js';

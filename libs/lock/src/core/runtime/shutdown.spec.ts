@@ -6,7 +6,7 @@ import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { LockEvents } from '../../contracts/lock-events.js';
 import { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
 import { memoryLock } from '../../stores/memory/index.js';
-import { afterCommit } from '../context/outside-locks.js';
+import { afterCommit } from '../context/after-commit.js';
 import { LockRuntime } from './lock-runtime.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
 

@@ -1,6 +1,7 @@
 import { processGlobal } from '../../utils/process-global.js';
 import { runAt } from '../../core/call-tree/frames.js';
-import { addContext, type AmbientContext } from '../../core/context/outside-locks.js';
+import { addContext } from '../../core/context/ambient-contexts.js';
+import { type AmbientContext } from '../../core/context/ambient-contexts.js';
 
 /** From now on, in the whole process. */
 export function sendLazyQueriesOutside(): void {

@@ -3,7 +3,7 @@ import type { ModulesContainer } from '@nestjs/core';
 import { transactionOf } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { OPTIONAL_PACKAGES } from '../../contracts/options/optional-packages.js';
-import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 import { watchClientsOf } from '../../data-layers/known-clients.js';
 import { identityOfMikroOrm, isMikroOrm } from '../../data-layers/mikro-orm/mikro-orm-context.js';
 import { identityOfSequelize, isSequelize } from '../../data-layers/sequelize/sequelize-context.js';

@@ -1,8 +1,9 @@
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { resourceOf } from '../../contracts/keys/lock-key.js';
-import { checkRowHold, type RowStrategy } from '../../core/call/call-keys.js';
+import { checkRowHold } from '../../core/call/call-keys.js';
+import { type RowStrategy } from '../../contracts/internal/strategy-capabilities.js';
 import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
-import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 
 /**
  * Returns warnings about keys that can never name a row of their mapped resource. No error, because the other methods work.

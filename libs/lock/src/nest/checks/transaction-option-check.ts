@@ -1,9 +1,12 @@
 /** The start refuses a lock without the option `transaction` where either answer could do harm in silence. */
 import { limitOf, transactionOf } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 import { jobOf } from '../schedules/method-jobs.js';
-import { classOf, methodsOf, providedBy, type LockedApplication } from '../setup/locked-methods.js';
+import { type LockedApplication } from '../setup/locked-methods.js';
+import { methodsOf } from '../setup/provider-discovery.js';
+import { classOf } from '../setup/provider-discovery.js';
+import { providedBy } from '../setup/provider-discovery.js';
 import { OwnTransactions } from '../setup/strategy-transactions.js';
 
 /** @throws {LockConfigurationError} a method must say whether it has a transaction. */

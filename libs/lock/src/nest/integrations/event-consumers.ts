@@ -12,9 +12,11 @@
 import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
 import type { Observable } from 'rxjs';
 import { wrapMethod } from '../../utils/wrap-method.js';
-import { copyFunctionMetadata } from '../../core/decorators/distributed-lock.decorator.js';
+import { copyFunctionMetadata } from '../../core/decorators/method-wrapping.js';
 import { eventSourceOf, withoutCrash } from '../../core/features/events/event-handlers.js';
-import { guardedMethods, methodsOf, wrappersOf } from '../setup/locked-methods.js';
+import { guardedMethods } from '../setup/locked-methods.js';
+import { methodsOf } from '../setup/provider-discovery.js';
+import { wrappersOf } from '../setup/provider-discovery.js';
 
 type Method = (this: unknown, ...args: unknown[]) => unknown;
 

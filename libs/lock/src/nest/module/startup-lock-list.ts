@@ -9,9 +9,9 @@ import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { resourceOf } from '../../contracts/keys/lock-key.js';
 import type { LockTransactions } from '../../contracts/lock-transactions.js';
-import type { RowStrategy } from '../../core/call/call-keys.js';
+import type { RowStrategy } from '../../contracts/internal/strategy-capabilities.js';
 import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
-import type { LockedMethod } from '../../core/decorators/lock-host.js';
+import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 
 /** The lock of a method, route, job or leader. */
 type ListedLock = Pick<LockedMethod, 'template' | 'resources' | 'options'>;

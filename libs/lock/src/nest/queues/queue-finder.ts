@@ -5,7 +5,7 @@
 import { types } from 'node:util';
 import type { ModulesContainer } from '@nestjs/core';
 import { attempt, ownValue } from '../../utils/provider-proxies.js';
-import { providedBy } from '../setup/locked-methods.js';
+import { providedBy } from '../setup/provider-discovery.js';
 import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
 
 /** How many entries of one collection are searched. A cache of millions would slow the startup. */

@@ -1,7 +1,7 @@
 /** Warnings of job options that are valid, but hardly meant. */
 import { printable } from '../../contracts/keys/lock-key.js';
 import { STRATEGIES_WITH_JOB_STORE } from '../../core/features/jobs/job-records.js';
-import { labelOf } from '../../core/decorators/distributed-lock.decorator.js';
+import { labelOf } from '../../core/decorators/method-wrapping.js';
 import { nextTickOf } from './cron/nest-schedule.js';
 import type { TickJob } from './ticks/tick-job.js';
 

@@ -3,8 +3,9 @@
  * complete, because `@Cron` may stand above the lock, or on an override.
  */
 import { declaredJobOf, type DeclaredJob } from '../../core/decorators/exclusive-job.decorator.js';
-import type { LockedMethod } from '../../core/decorators/lock-host.js';
-import { classOf, methodsOf } from '../setup/locked-methods.js';
+import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
+import { methodsOf } from '../setup/provider-discovery.js';
+import { classOf } from '../setup/provider-discovery.js';
 import { isScheduled } from './cron/nest-schedule.js';
 
 /** The locks of a method. Those of its own class come first, from the lowest decorator up. */

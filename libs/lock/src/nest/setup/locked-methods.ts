@@ -9,20 +9,30 @@ import type { LockStrategyProvider } from '../../core/execution/lock-strategy.pr
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
 import { missingUnits } from '../../contracts/options/option-warnings.js';
 import { eventSourceOf } from '../../core/features/events/event-handlers.js';
-import {
-  lockedMethodsOf,
-  setHost,
-  type LockHost,
-  type LockedMethod,
-  type LockedPlace,
-} from '../../core/decorators/lock-host.js';
+import { setHost, type LockHost } from '../../core/decorators/lock-host.js';
+import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
+import { type LockedPlace } from '../../core/decorators/locked-method-registry.js';
+import { type LockedMethod } from '../../core/decorators/locked-method-registry.js';
 import { isLockInterceptor } from '../http/distributed-lock.interceptor.js';
 import { checkLockedRoutes } from '../http/locked-routes.js';
 import type { LockModuleOptions } from './lock-module-options.js';
-import { watchMade } from './lazy-transactions.js';
+import { watchMade } from './transaction-patches.js';
 import { OwnTransactions } from './strategy-transactions.js';
 import { checkSpellings } from './normalize-option-check.js';
 import { checkReturnedHandlers } from './ts-rest-check.js';
+import {
+  callsParent,
+  classOf,
+  factoriesOf,
+  isLockable,
+  lineageOf,
+  locksInOrder,
+  methodsOf,
+  providedBy,
+  wrappersOf,
+  type LockableClass,
+  type Wrapper,
+} from './provider-discovery.js';
 
 /** The parts of an application that its locked methods need. */
 export interface LockedApplication {
@@ -118,35 +128,6 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   };
 }
 
-/** All providers and controllers: their instances, or the classes of those that are made per request. */
-export function* providedBy(modules: ModulesContainer): Iterable<object> {
-  for (const wrapper of wrappersOf(modules)) {
-    const copies = wrapper.getStaticTransientInstances().map((copy): unknown => copy?.instance);
-    const instance: unknown = wrapper.isDependencyTreeStatic() ? wrapper.instance : wrapper.metatype;
-    for (const each of [instance, ...copies]) {
-      if ((typeof each === 'object' || typeof each === 'function') && each !== null) yield each;
-    }
-  }
-}
-
-type Wrapper = ReturnType<Module['providers']['get']> & object;
-type Module = ReturnType<ModulesContainer['get']> & object;
-
-export function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
-  for (const { providers, controllers, injectables } of modules.values()) {
-    yield* providers.values();
-    yield* controllers.values();
-    yield* injectables.values();
-  }
-}
-
-/** Factories that are called again after the start: per request, or per injection. */
-function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
-  for (const wrapper of wrappersOf(modules)) {
-    if (wrapper.isFactory && (wrapper.isTransient || !wrapper.isDependencyTreeStatic())) yield wrapper;
-  }
-}
-
 /** Sets the host of what a factory makes, because Nest injects nothing there. Nest calls the function in `metatype`. */
 function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication): void {
   const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
@@ -156,55 +137,6 @@ function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication
     watchMade(made, options.integrations);
     return made;
   };
-}
-
-function isLockable(owner: unknown): boolean {
-  return lineageOf(owner).some((ancestor) => lockedMethodsOf(ancestor).length > 0);
-}
-
-export function classOf(instance: object): unknown {
-  return (Object.getPrototypeOf(instance) as object | null)?.constructor;
-}
-
-/** A class and its parents, the class first. */
-function lineageOf(owner: unknown): readonly LockableClass[] {
-  const lineage: LockableClass[] = [];
-  for (
-    let current = owner;
-    typeof current === 'function' && current !== Function.prototype;
-    current = Object.getPrototypeOf(current) as unknown
-  ) {
-    lineage.push(current);
-  }
-  return lineage;
-}
-
-/** The locked methods of a class and its parents, without those that an override with its own lock replaces. */
-export function methodsOf(owner: unknown): readonly LockedMethod[] {
-  const replaced = new Set<string | symbol>();
-  return lineageOf(owner).flatMap((ancestor) => {
-    const methods = lockedMethodsOf(ancestor).filter(({ propertyKey }) => !replaced.has(propertyKey));
-    for (const { propertyKey } of methods) {
-      if (!callsParent(ancestor, propertyKey)) replaced.add(propertyKey);
-    }
-    return methods;
-  });
-}
-
-/** The locks of one method in the order in which a call takes them: an override's before its parent's, and the top decorator's first. */
-function locksInOrder(owner: unknown, name: string | symbol): readonly LockedMethod[] {
-  const locks = methodsOf(owner).filter(({ propertyKey }) => propertyKey === name);
-  if (locks.length < 2) return locks;
-  return lineageOf(owner).flatMap((ancestor) =>
-    lockedMethodsOf(ancestor)
-      .filter((each) => locks.includes(each))
-      .toReversed(),
-  );
-}
-
-interface LockableClass {
-  readonly name: string;
-  readonly prototype: object | undefined;
 }
 
 /** Replaces an existing host too: a value may come from an application that was closed since. */
@@ -367,15 +299,6 @@ function lostLocks(owner: object): readonly string[] {
     );
   }
   return [...warnings.values()];
-}
-
-/**
- * Whether a method, or any of a class, calls the parent's method, which takes the lock. Other decorators may hide the text of a
- * method, but not that of its class.
- */
-export function callsParent(code: object, propertyKey: string | symbol): boolean {
-  const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);
-  return [...calls].some(([, name]) => name === undefined || name === propertyKey);
 }
 
 function shortLeases({ options }: LockedApplication, methods: readonly LockedMethod[]): readonly string[] {

@@ -3,7 +3,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
 import { namesRowIn } from '../../core/call/call-keys.js';
 import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
-import type { LockedPlace } from '../../core/decorators/lock-host.js';
+import type { LockedPlace } from '../../core/decorators/locked-method-registry.js';
 
 /**
  * A place that takes a key in both ways excludes all others. That is how a key moves without a stop.

@@ -1,7 +1,7 @@
 /** A method with `@TsRestHandler` only returns its handler, which ts-rest calls later. The package may be missing, so nothing of it is imported. */
 import { MetadataScanner } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { lockedMethodsOf } from '../../core/decorators/lock-host.js';
+import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
 
 /** @throws {LockConfigurationError} a locked method of the class has `@TsRestHandler`. */
 export function checkReturnedHandlers(owner: { readonly prototype?: object | undefined }): void {

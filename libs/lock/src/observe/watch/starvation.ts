@@ -1,7 +1,7 @@
 import { RECENT, type CallHistory } from '../../core/diagnostics/call-history.js';
 import type { CallSpec } from '../../core/call/call-spec.js';
 import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
-import type { PooledStrategy } from '../../core/diagnostics/wait-advice.js';
+import type { PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 import type { StarvationCounts } from './model/peer-protocol.js';
 import { MIN_CROWDED } from './model/trouble-ranking.js';
 

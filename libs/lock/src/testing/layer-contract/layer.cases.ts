@@ -1,4 +1,5 @@
-import { afterCommit, outsideLocks } from '../../core/context/outside-locks.js';
+import { outsideLocks } from '../../core/context/outside-locks.js';
+import { afterCommit } from '../../core/context/after-commit.js';
 import { answerOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
 import { PATIENCE, type TransactionBench } from './transaction-bench.js';
 

@@ -11,7 +11,7 @@ import { FifoMutex } from '../../utils/fifo-mutex.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { keysOf, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { Logger } from '../../utils/logger.js';
-import { addContext } from '../../core/context/outside-locks.js';
+import { addContext } from '../../core/context/ambient-contexts.js';
 
 /** A transaction or savepoint. */
 export interface Begun {

@@ -2,7 +2,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { wrapMethod } from '../../utils/wrap-method.js';
 import type { CallInTest, TestRunner } from '../../contracts/lock-transactions.js';
-import { addContext } from '../../core/context/outside-locks.js';
+import { addContext } from '../../core/context/ambient-contexts.js';
 
 type Send = () => Promise<unknown>;
 type User = Pick<CallInTest, 'use'>;

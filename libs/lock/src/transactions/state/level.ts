@@ -4,7 +4,7 @@
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../../core/call-tree/frames.js';
-import { Latch } from '../../core/call-tree/wait-graph.js';
+import { Latch } from '../../utils/promises.js';
 import { mayCallAny } from '../../sql/functions.js';
 import { namesIn, type SqlFamily } from '../../sql/statements.js';
 import { effectOf, mayReadFrom, tablesWrittenBy } from '../../sql/statement-effects.js';

@@ -48,7 +48,7 @@ import type { Link } from './link.js';
 import { PendingWork } from './pending-work.js';
 import { SavepointStack, UNAWAITED_ADVICE } from './savepoint-stack.js';
 import { PLAIN_WORDING, type TransactionSource, type Wording } from './transaction-source.js';
-import { Latch } from '../../core/call-tree/wait-graph.js';
+import { Latch } from '../../utils/promises.js';
 
 /** Read at load, so that the fake timers of a test don't stop every commit. */
 const nextImmediate = setImmediate;

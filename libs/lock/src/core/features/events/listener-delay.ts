@@ -20,8 +20,11 @@ import {
 } from '../../call-tree/frames.js';
 import { isKeptBy, lenderOf } from '../../call-tree/reentrancy.js';
 import { isScopeFrame, scopeAround, type TransactionScope } from '../../call-tree/transaction-scope.js';
-import { andFinally, Latch, MAX_STANDSTILL_MS } from '../../call-tree/wait-graph.js';
-import { ambientTransactionRunner, outsideLocks } from '../../context/outside-locks.js';
+import { MAX_STANDSTILL_MS } from '../../call-tree/wait-graph.js';
+import { andFinally } from '../../../utils/promises.js';
+import { Latch } from '../../../utils/promises.js';
+import { outsideLocks } from '../../context/outside-locks.js';
+import { ambientTransactionRunner } from '../../context/ambient-contexts.js';
 import type { Coordinator } from '../../call/transaction-port.js';
 import type { LockedCall } from '../../execution/locked-call.js';
 

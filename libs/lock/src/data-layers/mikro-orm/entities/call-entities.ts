@@ -1,7 +1,7 @@
 import { TransactionContext, type EntityManager, type EventArgs, type FlushEventArgs } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { holderAround, currentFrame, type CallNode } from '../../../core/call-tree/frames.js';
-import { Latch } from '../../../core/call-tree/wait-graph.js';
+import { Latch } from '../../../utils/promises.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
 import { CheckedRows } from './checked-versions.js';

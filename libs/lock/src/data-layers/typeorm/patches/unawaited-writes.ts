@@ -1,5 +1,5 @@
 import { callsAround } from '../../../core/call/holding-call.js';
-import { andFinally } from '../../../core/call-tree/wait-graph.js';
+import { andFinally } from '../../../utils/promises.js';
 
 /**
  * Keeps the locks around a write until it has ended, also if its method doesn't await it. Call it where the write is asked for,

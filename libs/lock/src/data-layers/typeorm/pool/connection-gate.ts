@@ -1,5 +1,5 @@
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
-import { Latch } from '../../../core/call-tree/wait-graph.js';
+import { Latch } from '../../../utils/promises.js';
 import { Admissions } from './admissions.js';
 import { ExplainedLimit, AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
 

@@ -1,7 +1,9 @@
 /** The async contexts in which other libraries keep the manager of a transaction. All private parts of `typeorm-transactional` are here. */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
-import { addContext, afterCommit, type AmbientContext } from '../../../core/context/outside-locks.js';
+import { afterCommit } from '../../../core/context/after-commit.js';
+import { addContext } from '../../../core/context/ambient-contexts.js';
+import { type AmbientContext } from '../../../core/context/ambient-contexts.js';
 import { handleRegistry } from '../../../transactions/handle-registry.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import type { DataSourceRecord, ManagerContext } from '../internals/data-source-record.js';

@@ -18,7 +18,7 @@ import type { CallInTest } from '../../../contracts/lock-transactions.js';
 import type { StatementResult } from '../../../sql/script.js';
 import { afterTheCommit, withAdvice } from '../../../transactions/state/failures.js';
 import type { ConnectedCall } from '../../../transactions/state/pool-monitor.js';
-import { Latch } from '../../../core/call-tree/wait-graph.js';
+import { Latch } from '../../../utils/promises.js';
 import { isWrapped } from '../internals/hooks.js';
 import { CallRunner } from './call-runner.js';
 import { EndedConnection } from '../pool/ended-connection.js';

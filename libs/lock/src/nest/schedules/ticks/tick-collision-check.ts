@@ -10,7 +10,7 @@ import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { printable } from '../../../contracts/keys/lock-key.js';
 import type { Due, Tick } from '../../../core/features/jobs/tick.js';
-import { labelOf } from '../../../core/decorators/distributed-lock.decorator.js';
+import { labelOf } from '../../../core/decorators/method-wrapping.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
 
 /** Enough to pass a week of daily ticks. Each step costs milliseconds. */

@@ -22,7 +22,7 @@ import { Throttle } from '../../../utils/log-throttle.js';
 import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import { watchCalls } from '../../../core/features/jobs/job-call-observer.js';
 import type { LockStrategyProvider } from '../../../core/execution/lock-strategy.provider.js';
-import type { LockedMethod } from '../../../core/decorators/lock-host.js';
+import type { LockedMethod } from '../../../core/decorators/locked-method-registry.js';
 import type { MethodKey } from '../../../core/decorators/method-key.js';
 import { overdueTimeOf, planHangWarning } from './hang-warning.js';
 import { JobRecorder } from './job-recorder.js';

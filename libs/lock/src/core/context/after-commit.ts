@@ -1,0 +1,141 @@
+/**
+ * `afterCommit()` waits for the outcome of the calls and transactions around the running code,
+ * and runs its work if they stored their writes.
+ */
+import { logFailure } from '../../utils/log-failure.js';
+import { Logger } from '../../utils/logger.js';
+import { type FollowUps, FollowUp } from '../call-tree/after-commit-follow-ups.js';
+import { currentFrame, holderAround, isCall, type CallNode } from '../call-tree/frames.js';
+import { isManualNode, manualNodesAround } from '../call-tree/manual-transactions.js';
+import { isScopeFrame, type Outcome } from '../call-tree/transaction-scope.js';
+import { warnIfManyWaitFor, noteWaitingFor } from './after-commit-warning.js';
+import { ambientTransactionRunner } from './ambient-contexts.js';
+import { checkWork, outsideLocks } from './outside-locks.js';
+import { afterPretendedCalls } from './unlocked-test-calls.js';
+
+/**
+ * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
+ * transaction it runs after a successful call. With neither a lock nor a transaction, it runs at once. The call doesn't wait for it.
+ * Its error is logged. A shut-down waits up to three seconds for the work of the application's locked calls.
+ *
+ * @example
+ * ```ts
+ * afterCommit(() => this.mails.confirm(order));
+ * ```
+ *
+ * @publicApi
+ */
+export function afterCommit(work: () => unknown): void {
+  checkWork('afterCommit', work);
+  afterPretendedCalls(() => {
+    const waiting = ambientTransactionRunner()?.(() => runAfterCommit(work)) ?? runAfterCommit(work);
+    void waiting.catch((error: unknown) =>
+      logFailure(new Logger('DistributedLock'), 'The work of afterCommit() failed.', error),
+    );
+  });
+}
+
+async function runAfterCommit(work: () => unknown): Promise<void> {
+  const holder = holderAround(currentFrame());
+  const pending: PendingOutcome[] = [];
+  const delays: Promise<Outcome>[] = [];
+  const owners = new Map<FollowUps, string>();
+  /** How many outcomes decide: those up to the outermost transaction. A commit stands, even if a call around it fails later. */
+  let deciding: number | undefined;
+  for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
+    const { node, run } = frame;
+    const { followUps, label = 'a locked call' } = node;
+    if (followUps !== undefined && !owners.has(followUps)) owners.set(followUps, label);
+    if (isScopeFrame(frame)) {
+      const { transaction } = frame;
+      const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
+      deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
+    } else if (isManualNode(node)) {
+      // A call under the mark has its own outcome, unless it has used that transaction.
+      const isOwn = pending.length === 0 || node.transaction.hasLocks;
+      if (
+        deciding === undefined &&
+        isOwn &&
+        manualNodesAround(currentFrame()).includes(node) &&
+        !node.transaction.isOfTest
+      ) {
+        const outcome = node.transaction.outcomeOf(node, holder);
+        // A mark that isn't sure may be that of another branch of a `Promise.all`. Its rollback must not drop this work.
+        if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
+        else delays.push(outcome);
+      }
+    } else if (isCall(node)) {
+      const isOuterRun = run?.hasEnded === false && pending.at(0)?.call === node;
+      // A leader may hold its lease for days, so the calls inside it don't wait for that.
+      if (!node.isReleasedByCaller || pending.length === 0 || isOuterRun)
+        pending.push({
+          outcome: node
+            .succeeded()
+            .then((ofCall) => outcomeOfCall(run?.hasEnded === true ? !run.hasFailed : ofCall)),
+          hasEnded: () => node.isDone,
+          call: node,
+        });
+    } else if (node.isOver && (run ?? node).hasFailed === true && pending.length === 0) {
+      return;
+    }
+  }
+  const decisive = pending.slice(0, deciding);
+  const outerCall = pending.slice(decisive.length).findLast(({ hasEnded }) => !hasEnded())?.call;
+  if (outerCall !== undefined) warnIfManyWaitFor(outerCall);
+  const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
+  try {
+    if (pending.length > 0) {
+      // The calls around a rolled-back transaction may run on for long, and no shut-down should wait for dropped work.
+      void outcomesOf(decisive).then(
+        (early) => {
+          if (early.includes('undone')) followUp.end();
+          else if (outerCall !== undefined) noteWaitingFor(outerCall);
+        },
+        () => undefined,
+      );
+      const outcomes = (await outcomesOf(pending)).slice(0, deciding);
+      if (outcomes.includes('undone')) return;
+      const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
+      if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
+    }
+    if (delays.length > 0 && (await Promise.all(delays)).includes('undone')) warnOfUnsureRollback();
+    await followUp.run(() => outsideLocks(async () => await work()));
+  } finally {
+    followUp.end();
+  }
+}
+
+/** A call or transaction around an `afterCommit()`. */
+interface PendingOutcome {
+  readonly outcome: Promise<Outcome>;
+  /** Turns true before the caller of that call or transaction goes on. The outcome may come later, after a release in the background. */
+  readonly hasEnded: () => boolean;
+  /** Absent for a transaction. */
+  readonly call?: CallNode;
+}
+
+function outcomesOf(pending: readonly PendingOutcome[]): Promise<readonly Outcome[]> {
+  return Promise.all(pending.map(({ outcome }) => outcome));
+}
+
+function outcomeOfCall(hasSucceeded: boolean): Outcome {
+  return hasSucceeded ? 'stored' : 'undone';
+}
+
+function warnOfDrop(label: string, doubt: string): void {
+  new Logger('DistributedLock').warn(
+    `${label} was committed, but its afterCommit() was dropped, because ${doubt}`,
+  );
+}
+
+let hasWarnedOfRollback = false;
+
+function warnOfUnsureRollback(): void {
+  if (hasWarnedOfRollback) return;
+  hasWarnedOfRollback = true;
+  new Logger('DistributedLock').warn(
+    "The work of afterCommit() runs although a query runner's transaction was rolled back. That runner began without connect(), so " +
+      "the library can't tell whether the work belongs to its transaction. Write await runner.connect() before " +
+      'runner.startTransaction(). This is logged only once.',
+  );
+}

@@ -1,0 +1,46 @@
+/** Records the locked methods of each class, so that the startup can check and list them. */
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { injectHost, HOST, type Host, setHost, type LockHost, IS_HOST, UNLOCKED } from './lock-host.js';
+
+/** A locked method, for the checks when the application starts. */
+export interface LockedMethod {
+  /** For example `StockService.decrease`. */
+  readonly label: string;
+  readonly propertyKey: string | symbol;
+  /** The first segments of its keys that are the same at every call. */
+  readonly resources: readonly string[];
+  /** Its keys as written. Undefined for a function. */
+  readonly template?: string | undefined;
+  /** The function that makes its keys. Undefined for templates. */
+  readonly keyFunction?: object | undefined;
+  readonly options: Omit<LockOptions, 'whenBusy'>;
+  /** The options as the user wrote them, with or without units. */
+  readonly settings?: object;
+  readonly hasBatch?: boolean;
+}
+
+/** A method or route, with all its locks. */
+export type LockedPlace = readonly [label: string, locks: readonly LockedMethod[]];
+
+/** In the metadata of the class, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
+
+/** Records a locked method of a class, and lets Nest inject the host into the objects of the class. */
+export function addLockedMethod(prototype: object, method: LockedMethod): void {
+  const owner = prototype.constructor;
+  Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
+  injectHost(prototype, HOST);
+  // Nest assigns the property. The setter hides it from code that inspects, spreads or compares the object.
+  Object.defineProperty(prototype, HOST, {
+    configurable: true,
+    set(this: object, host: Host) {
+      // The mock of a host would never run the method.
+      setHost(this, (host as Partial<LockHost>)[IS_HOST] === true ? host : UNLOCKED);
+    },
+  });
+}
+
+/** The locked methods that a class itself declares, without those of its parents. */
+export function lockedMethodsOf(owner: object): readonly LockedMethod[] {
+  return (Reflect.getOwnMetadata(LOCKED_METHODS, owner) as readonly LockedMethod[] | undefined) ?? [];
+}

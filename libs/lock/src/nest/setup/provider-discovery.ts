@@ -1,0 +1,91 @@
+/** Walks Nest's container and the classes in it, to find providers, controllers and their locked methods. */
+import type { ModulesContainer } from '@nestjs/core';
+import { lockedMethodsOf, type LockedMethod } from '../../core/decorators/locked-method-registry.js';
+
+export type Module = ReturnType<ModulesContainer['get']> & object;
+
+export type Wrapper = ReturnType<Module['providers']['get']> & object;
+
+export interface LockableClass {
+  readonly name: string;
+  readonly prototype: object | undefined;
+}
+
+/** All providers and controllers: their instances, or the classes of those that are made per request. */
+export function* providedBy(modules: ModulesContainer): Iterable<object> {
+  for (const wrapper of wrappersOf(modules)) {
+    const copies = wrapper.getStaticTransientInstances().map((copy): unknown => copy?.instance);
+    const instance: unknown = wrapper.isDependencyTreeStatic() ? wrapper.instance : wrapper.metatype;
+    for (const each of [instance, ...copies]) {
+      if ((typeof each === 'object' || typeof each === 'function') && each !== null) yield each;
+    }
+  }
+}
+
+export function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
+  for (const { providers, controllers, injectables } of modules.values()) {
+    yield* providers.values();
+    yield* controllers.values();
+    yield* injectables.values();
+  }
+}
+
+/** Factories that are called again after the start: per request, or per injection. */
+export function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
+  for (const wrapper of wrappersOf(modules)) {
+    if (wrapper.isFactory && (wrapper.isTransient || !wrapper.isDependencyTreeStatic())) yield wrapper;
+  }
+}
+
+export function isLockable(owner: unknown): boolean {
+  return lineageOf(owner).some((ancestor) => lockedMethodsOf(ancestor).length > 0);
+}
+
+export function classOf(instance: object): unknown {
+  return (Object.getPrototypeOf(instance) as object | null)?.constructor;
+}
+
+/** A class and its parents, the class first. */
+export function lineageOf(owner: unknown): readonly LockableClass[] {
+  const lineage: LockableClass[] = [];
+  for (
+    let current = owner;
+    typeof current === 'function' && current !== Function.prototype;
+    current = Object.getPrototypeOf(current) as unknown
+  ) {
+    lineage.push(current);
+  }
+  return lineage;
+}
+
+/** The locked methods of a class and its parents, without those that an override with its own lock replaces. */
+export function methodsOf(owner: unknown): readonly LockedMethod[] {
+  const replaced = new Set<string | symbol>();
+  return lineageOf(owner).flatMap((ancestor) => {
+    const methods = lockedMethodsOf(ancestor).filter(({ propertyKey }) => !replaced.has(propertyKey));
+    for (const { propertyKey } of methods) {
+      if (!callsParent(ancestor, propertyKey)) replaced.add(propertyKey);
+    }
+    return methods;
+  });
+}
+
+/** The locks of one method in the order in which a call takes them: an override's before its parent's, and the top decorator's first. */
+export function locksInOrder(owner: unknown, name: string | symbol): readonly LockedMethod[] {
+  const locks = methodsOf(owner).filter(({ propertyKey }) => propertyKey === name);
+  if (locks.length < 2) return locks;
+  return lineageOf(owner).flatMap((ancestor) =>
+    lockedMethodsOf(ancestor)
+      .filter((each) => locks.includes(each))
+      .toReversed(),
+  );
+}
+
+/**
+ * Whether a method, or any of a class, calls the parent's method, which takes the lock. Other decorators may hide the text of a
+ * method, but not that of its class.
+ */
+export function callsParent(code: object, propertyKey: string | symbol): boolean {
+  const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);
+  return [...calls].some(([, name]) => name === undefined || name === propertyKey);
+}
