@@ -73,7 +73,7 @@ export interface BeginOptions {
 }
 
 /**
- * Facts about a client. Most clients need none.
+ * Peculiarities of a client. Most clients need none.
  *
  * @publicApi
  */

@@ -39,11 +39,11 @@ export interface JobRecord {
  *   `overdue`. It expires 30 days after its first missed tick.
  * - Two jobs with one key and different schedules each have their own record.
  * - If you stop, delete or disable a cron job, its record is stopped, and doesn't become `overdue`. A bad status stays until the next
- *   run or `forgetJob`. Exception: after `deleteCronJob()` during the start, the record does become `overdue`.
+ *   run or `forgetJob`. Exception: after `deleteCronJob()` during the startup, the record does become `overdue`.
  * - If you stop jobs before `onModuleDestroy`, as in a SIGTERM listener, the record may be stopped, so no alert comes if the servers
  *   stay down. Stop them in that hook or later.
  * - If only some servers disable the job, the record is stopped for 10 minutes, which allows for a rolling deployment. The first run
- *   after that makes it active, and later starts don't stop it again. If you then disable the job everywhere, it becomes `overdue`,
+ *   after that makes it active, and later startups don't stop it again. If you then disable the job everywhere, it becomes `overdue`,
  *   so call `forgetJob`.
  * - A server without `ScheduleModule` doesn't change the record.
  */
@@ -85,5 +85,5 @@ export interface ForgetJobOptions extends JobListOptions {
   readonly label?: string;
 }
 
-/** A job with `oncePerTick`, as its own application knows it without a record. */
+/** A job with `oncePerTick`, as far as the application that declares it knows it without reading the job's record. */
 export type OwnJob = Pick<JobRecord, 'key' | 'label' | 'strategy' | 'schedule'>;

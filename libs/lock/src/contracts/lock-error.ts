@@ -1,3 +1,4 @@
+/** The errors of the library, and the parts of their messages that several files share. */
 import { maskSecrets, maskSettings, withoutSecrets } from '../utils/secrets.js';
 
 /** The call that failed, in every {@link LockError}. */
@@ -48,11 +49,13 @@ export abstract class LockError extends Error {
   }
 }
 
-/** The errors of all copies have it. Other errors may have the same `code`. */
+/**
+ * Marks the errors of every copy of this package. The `code` alone is not enough, because another library's error may have the same one.
+ */
 const BRAND = Symbol.for('nestjs-distributed-lock:error');
 Object.defineProperty(LockError.prototype, BRAND, { value: true });
 
-/** The facts of a {@link LockBusyError}. */
+/** The details of a {@link LockBusyError}. */
 export interface LockBusyDetails extends LockErrorContext {
   /** Milliseconds that the call waited. */
   readonly waited: number;
@@ -79,7 +82,7 @@ export class LockBusyError extends LockError {
   readonly holder: string | undefined;
   /** @internal Present if no call is known to hold the lock, but the store keeps it closed after a restart. */
   declare readonly isGracePeriod?: true;
-  /** @internal The milliseconds for which it stays closed then. Not enumerable, so that the error's JSON lacks it. */
+  /** @internal The milliseconds for which the lock stays closed in that grace period. Not enumerable, so that the error's JSON lacks it. */
   declare readonly remainingGracePeriod?: number;
 
   constructor(details: LockBusyDetails) {
@@ -119,7 +122,10 @@ const GRACE_ADVICE = `No new call gets the lock until this grace period ends by 
 /** The cure for calls that take their keys in opposite orders. */
 export const ONE_ORDER = 'lock all keys in the outer call, as an array';
 
-/** A strategy knows only its own part of a call's wait, such as that for the last of several keys. */
+/**
+ * Corrects the waiting time in an error. A strategy knows only its own part of a call's wait, such as the wait for the last of several
+ * keys.
+ */
 export function tellWholeWait(error: LockBusyError, waited: number): void {
   if (!(waited > error.waited)) return;
   const [part, whole] = [error.waited, waited].map((time) => `(waited ${Math.round(time)} ms`);
@@ -130,7 +136,10 @@ export function tellWholeWait(error: LockBusyError, waited: number): void {
   });
 }
 
-/** Replaces the advice to wait longer. The strategy that made the error doesn't know where the call has waited. */
+/**
+ * Replaces the usual advice to wait longer with a more specific one. The strategy that made the error doesn't know the call's situation,
+ * such as that it is nested.
+ */
 export function replaceAdvice(error: LockBusyError, advice: string | undefined): void {
   if (advice === undefined) return;
   error.message = error.message.replace(USUAL_ADVICE, advice);
@@ -188,7 +197,7 @@ export class LockLostError extends LockError {
   }
 }
 
-/** The `reason` of a {@link LockLostError} after a forced release. The live page shows it as released. */
+/** The `reason` of a {@link LockLostError} after a forced release. The dashboard shows such a lock as released. */
 export const RELEASED_BY_FORCE = 'it was released by force';
 
 /** How the `reason` of a {@link LockLostError} begins if a query of the method has ended the transaction. */
@@ -200,12 +209,15 @@ export const BROKEN_TRANSACTION = 'its transaction takes no more statements';
 export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
 export const ENDING_STATEMENT = 'a statement ended its transaction';
 
-/** How the `reason` of a {@link LockLostError} begins if an option can prevent the loss. The core of `redisLock` has the last two. */
+/**
+ * How the `reason` of a {@link LockLostError} begins if an option can prevent the loss. The core of `redisLock()` repeats the last two
+ * texts.
+ */
 export const HELD_TOO_LONG = 'it was held for holdAtMost';
 const NOT_RENEWED = 'it could not be renewed before its lease ended';
 const SHUT_DOWN = 'the application shut down and did not wait any longer';
 
-/** What the `reason` of a {@link LockLostError} gains if the error rejects a query that comes after the loss. */
+/** What is appended to the `reason` of a {@link LockLostError} if the error rejects a query that was sent after the loss. */
 export const LATER_QUERY_REFUSED = 'A later query was refused';
 export const FIRST_WRITE_REFUSED = "The call's first write was refused";
 
@@ -239,7 +251,7 @@ function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | un
   const outcome = isRolledBack
     ? "The call's transaction was rolled back"
     : 'The work may be done, wholly or in part';
-  // The remedy of a refused first write says itself which work may be done.
+  // After a rejected first write, the remedy itself says which work may be done, so the general sentence is left out.
   if (remedy !== undefined)
     return reason.endsWith(FIRST_WRITE_REFUSED) && !isRolledBack ? remedy : `${outcome}. ${remedy}${wayOut}`;
   const retry = isRolledBack

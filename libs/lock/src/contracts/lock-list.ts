@@ -1,3 +1,4 @@
+/** The result of `LockService.list()`: the locks that calls hold or wait for, with their troubles. */
 import type { LockHolder } from './lock-strategy.js';
 
 /** The most locks that {@link LockListOptions.limit} takes. */
@@ -94,7 +95,7 @@ export function waitingBehind<Lock extends Blocked & Pick<ListedLock, 'waiting'>
   locks: readonly Lock[],
 ): number {
   const counted = new Set([lock]);
-  // A set may grow while it is walked: the new ones are visited too.
+  // The loop also visits the locks that it adds to the set, so it follows a whole chain of waiting holders.
   for (const one of counted) {
     for (const other of locks) if (isBehind(other, one)) counted.add(other);
   }

@@ -1,9 +1,9 @@
 /**
- * How processes that can't ask each other tell of their troubled locks. Each posts **notices** in the store, and reads those of the
- * others. `observe/watch/trouble-notices.ts` says what a notice has.
+ * With a SQL store, processes can't ask each other what they hold. So each process posts **notices** about its troubled locks in the store,
+ * and reads the notices of the others for the dashboard. `observe/watch/trouble-notices.ts` describes the content of a notice.
  */
 export interface LockNotices {
-  /** From now on, posts every two seconds what `current` returns. While that is nothing, it sends nothing. */
+  /** From now on, posts the notices that `current` returns, every two seconds. While there are none, nothing is sent to the store. */
   join?(current: () => readonly Notice[]): void;
   /**
    * The notices of all running processes.
@@ -16,12 +16,12 @@ export interface LockNotices {
 /** What one process says of one lock. */
 export interface Notice {
   readonly key: string;
-  /** That of its holder in this process, by which others ask for a release. */
+  /** The fencing token of the holder in this process. Another process uses it to request a forced release. */
   readonly token: number | undefined;
   readonly text: string;
 }
 
 export interface PostedNotice extends Pick<Notice, 'text'> {
-  /** Milliseconds since it was posted, by the store's clock. */
+  /** Milliseconds since the notice was posted, by the store's clock. */
   readonly age: number;
 }

@@ -23,7 +23,7 @@ export class ArrivalQueue<Item> {
     return this.head?.item;
   }
 
-  /** Searches from the end, where most items belong. */
+  /** Inserts the item in its place. The search starts at the tail, because most items arrive last. */
   add(item: Item, arrivedAt: number): void {
     let previous = this.tail;
     while (previous !== undefined && previous.arrivedAt > arrivedAt) previous = previous.previous;

@@ -1,9 +1,12 @@
 /**
- * Runs work in no async context. Node has no function for that, and a snapshot would keep the context of the code that made it,
- * which may be a request that loads a module. So two things are done:
+ * Runs work outside every async context, so that a batch or a timer of the library doesn't inherit the tenant or transaction of one
+ * request. Node has no function for that. `AsyncLocalStorage.snapshot()` would keep the context of the code that took the snapshot, which
+ * may be a request that loads a module. So this file does two things:
  *
- * - `AsyncLocalStorage` keeps its stores in properties of the running `AsyncResource`. The work gets one without them.
- * - Libraries with hooks of their own, such as `cls-hooked`, follow promises. The work starts from a loop that no call has begun.
+ * - `AsyncLocalStorage` keeps its stores in properties of the running `AsyncResource`, so the work runs in a resource without those
+ *   properties.
+ * - Libraries with async hooks of their own, such as `cls-hooked`, follow promises. So the work starts from a loop that no request has
+ *   begun.
  */
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
 
@@ -13,18 +16,18 @@ let wake: () => void;
 void emptyResource().runInAsyncScope(async () => {
   for (;;) {
     await new Promise<void>((resolve) => (wake = resolve));
-    // A resource per job, because `enterWith` changes it.
+    // Each job gets a new resource, because a job that calls `enterWith()` changes its resource.
     while (jobs.length > 0) for (const job of jobs.splice(0)) emptyResource().runInAsyncScope(job);
   }
 });
 
-/** Starts a job in a later microtask. It must not throw. */
+/** Starts a job in a later microtask, outside every async context. The job must not throw. */
 export function startInEmptyContext(job: () => void): void {
   jobs.push(job);
   wake();
 }
 
-/** Whether this runtime keeps its contexts where Node 26 does. */
+/** Whether {@link startInEmptyContext} works here. It relies on private symbols of Node 26, which another runtime or version may lack. */
 export function canEmptyContext(): boolean {
   const storage = new AsyncLocalStorage<true>();
   const isEmpty = storage.run(true, () => emptyResource().runInAsyncScope(() => !storage.getStore()));

@@ -5,29 +5,31 @@ export interface TurnRequest {
   /** Milliseconds; 0 tries once, `Infinity` waits for ever. */
   readonly waitTime: number;
   readonly signal?: AbortSignal;
-  /** How many may have the turn together: as in `LockRequest`. */
+  /** How many callers may have the turn at the same time. It has the meaning of `LockRequest.limit`. */
   readonly limit?: number;
-  /** The caller's place in the queue: as in `LockRequest`. By default, it arrives now. */
+  /** When the caller arrived, by `performance.now()`, which decides its place in the queue. The default is now. */
   readonly arrivedAt?: number;
 }
 
 /**
- * One turn at a time within this process, or with `limit` several, in order of arrival. A turn passes directly to the next
- * waiter, so a later call can't come between.
+ * A mutex within this process. One caller at a time has the **turn**, or several with `limit`, in order of arrival. The turn passes
+ * directly to the next waiter, so that a later caller can't jump the queue.
  */
 export class FifoMutex {
   /** Whether a caller with limit 1 has the turn. */
   private taken = false;
-  /** The limits of the callers that share the turn, the smallest first. Made on demand, because it would make a free lock 40 % slower. */
+  /**
+   * The `limit` of each caller that shares the turn, the smallest first. The array is made on demand, because allocating it would make a
+   * free lock 40 % slower.
+   */
   private limits: number[] | undefined;
-  /** Made for the first waiter, because most turns are free. */
+  /** The queue is made when the first caller has to wait, because most callers find the mutex free. */
   private waiters: ArrivalQueue<PendingTurn> | undefined;
 
   get isTaken(): boolean {
     return !this.admits(1);
   }
 
-  /** Number of waiters. */
   get queueLength(): number {
     return this.waiters?.size ?? 0;
   }
@@ -75,7 +77,7 @@ export class FifoMutex {
         signal.addEventListener('abort', onAbort, { once: true });
         waiter.stopListening = () => signal.removeEventListener('abort', onAbort);
       }
-      // A reader that has passed a waiting writer can join the readers that have the turn.
+      // A reader that arrived before a waiting writer is now first in the queue, and may join the readers that have the turn.
       this.admitWaiters();
     });
   }
@@ -112,7 +114,10 @@ export class FifoMutex {
     this.limits.splice(place < 0 ? this.limits.length : place, 0, limit);
   }
 
-  /** Several waiters may get a turn at once: readers behind a writer that left or gave up. */
+  /**
+   * Gives the turn to the waiters at the head of the queue. Several readers get it at once when the writer before them has left or timed
+   * out.
+   */
   private admitWaiters(): void {
     for (let waiter = this.waiters?.first; waiter !== undefined; waiter = this.waiters?.first) {
       if (!this.admits(waiter.limit)) return;

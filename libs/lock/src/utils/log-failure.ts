@@ -4,7 +4,10 @@ import { unbound } from './provider-proxies.js';
 const MAX_CAUSES = 4;
 const NO_MESSAGE = '(an object without a message)';
 
-/** A subclass of Nest's logger that overrides one of these may drop an error, or pass it on to another logger. */
+/**
+ * The methods of `ConsoleLogger` that print an error. A subclass that overrides one of them may drop the error, so it counts as a foreign
+ * logger.
+ */
 const PRINTING_METHODS = [
   'error',
   'printMessages',
@@ -22,15 +25,17 @@ interface Failure {
 }
 
 /**
- * Logs a failure that no caller gets. The text has the stacks, because nestjs-pino drops an error behind a text, and nest-winston
- * drops its message. The error's other properties stay out of the text, where no logger could redact them.
+ * Logs an error that no caller receives, such as that of an `afterCommit()` callback. The stacks go into the text, because nestjs-pino
+ * drops an error that follows a text, and nest-winston drops the error's message. The error's other properties stay out of the text, where
+ * no logger could redact them.
  *
- * Nest's own logger gets only what it would not print by itself.
+ * Nest's own logger prints errors well, so its text has only what that logger would leave out.
  */
 export function logFailure(logger: Logger, text: string, error: unknown): void {
   const failures = failuresOf(error);
   const withStacks = `${text} ${failures.map(wholeOf).join('\nCaused by: ')}`;
-  // Nest 10, which has no JSON format, prints an error without its stack and causes. JSON has nothing of another realm's error.
+  // Nest 10, which has no JSON format, prints an error without its stack and causes. The JSON format prints nothing of an error from
+  // another realm, such as Jest's.
   const forNest = (printer: ConsoleLogger): string =>
     'printAsJson' in printer && error instanceof Error
       ? [text, ...failures.flatMap(missingMessageOf)].join(' ')
@@ -77,12 +82,12 @@ function failuresOf(error: unknown, depth = 0): readonly Failure[] {
     const causes = cause === undefined || depth === MAX_CAUSES ? [] : failuresOf(cause, depth + 1);
     return [{ message: reason, stack: typeof stack === 'string' ? stack : reason }, ...causes];
   } catch {
-    // A getter has thrown, and no caller could catch that either.
+    // A getter of the error has thrown. Logging must not throw, because no caller could catch that.
     return [{ message: NO_MESSAGE, stack: NO_MESSAGE }];
   }
 }
 
-/** The stacks of Sequelize lack the message. */
+/** The message of an error, unless its stack already contains it. The stacks of Sequelize's errors lack their message. */
 function missingMessageOf({ message, stack }: Failure): readonly string[] {
   return stack.includes(message) ? [] : [message];
 }

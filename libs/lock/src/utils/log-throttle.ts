@@ -1,4 +1,4 @@
-/** Lets one warning per topic through in each interval. The topics must be few, such as methods, because all are remembered. */
+/** Allows one warning per topic in each interval. Use few topics, such as the names of methods, because every topic stays in memory. */
 export class Throttle {
   private readonly quietUntil = new Map<string, number>();
 

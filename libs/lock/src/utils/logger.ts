@@ -1,8 +1,8 @@
 import { Logger as NestLogger } from '@nestjs/common'; // oxlint-disable-line no-restricted-imports
 
 /**
- * The logger of the whole library. The application's own logger may throw, as `JSON.stringify` does at a circular error. That must
- * neither keep a lock nor end the process, so the line then goes to Node's warnings.
+ * The logger of the whole library. The application's logger may throw, as one with `JSON.stringify` does for a circular error. That must
+ * neither keep a lock held nor end the process, so the line is then emitted as a process warning.
  */
 export class Logger extends NestLogger {
   override debug(line: unknown, ...more: unknown[]): void {

@@ -1,6 +1,10 @@
-/** Checks for the private members of other packages, which any of their versions may rename. */
+/** Checks that another package still has the private members that the library uses, because any new version may rename them. */
 
-/** @param paths - such as `session.prepareQuery`, or `getExecutor().plugins` for a member of what a method returns */
+/**
+ * Returns the paths that the object lacks.
+ *
+ * @param paths - such as `session.prepareQuery`, or `getExecutor().plugins` for a member of what a method returns
+ */
 export function missingMembers(object: unknown, paths: readonly string[]): readonly string[] {
   return paths.filter((path) => path.split('.').reduce(memberOf, object) === undefined);
 }
@@ -18,7 +22,11 @@ export function hasMethods(instance: unknown, ...names: readonly string[]): inst
   return names.every((name) => name in prototype);
 }
 
-/** @param loss - a sentence that says what doesn't work without these members */
+/**
+ * The message for a package that lacks private members.
+ *
+ * @param loss - a sentence that says what doesn't work without these members
+ */
 export function missingMembersText(packageName: string, missing: readonly string[], loss: string): string {
   return (
     `This version of ${packageName} has no ${missing.join(', ')}, which nestjs-distributed-lock uses. ${loss} ` +
@@ -26,7 +34,7 @@ export function missingMembersText(packageName: string, missing: readonly string
   );
 }
 
-/** The loss when the library can't see the application's transactions. */
+/** For {@link missingMembersText}: what goes wrong if the library can't see the application's transactions. */
 export const EARLY_RELEASE =
   'A lock inside one of its transactions is released before the commit, so the next holder can read old data, and afterCommit() ' +
   "doesn't wait for that commit. Take the lock before the transaction.";

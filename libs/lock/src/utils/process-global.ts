@@ -5,16 +5,19 @@
  * Two releases would miss each other's transactions, so the one that loads second throws.
  */
 
-/** The build replaces it by the version and a digest of the source, because installs from git can differ within a version. */
+/**
+ * Identifies this release. The build writes the version and a digest of the source here, because two installs from git can differ within
+ * one version.
+ */
 const BUILD = 'unbuilt';
 
 const globals = globalThis as unknown as Record<symbol, unknown>;
 
-/** Marks a process that has a release. */
+/** This global is set once any release of the library is loaded in the process. */
 const TAKEN = Symbol.for('nestjs-distributed-lock:versions');
 const STATE = Symbol.for(`nestjs-distributed-lock@${BUILD}`);
 
-/** A value that all copies share. */
+/** Returns the value of this name, which all copies of this release in the process share. `make` runs only for the first copy. */
 export function processGlobal<T>(name: string, make: () => T): T {
   if (TAKEN in globals && !(STATE in globals)) {
     throw new Error(

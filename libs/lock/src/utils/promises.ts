@@ -1,6 +1,6 @@
 /** Small promise helpers for code that runs in every locked call. */
 
-/** A value that is set once. Its promise is made on demand, because most calls need none. */
+/** A value that is set once, and can be awaited. The promise is made on demand, because in most calls nobody waits for the value. */
 export class Latch<T> {
   private isSet = false;
   private value: T | undefined;
@@ -13,7 +13,7 @@ export class Latch<T> {
       : new Promise((resolve) => (this.resolve = resolve)));
   }
 
-  /** Whether code has asked for its promise. */
+  /** Whether any code has read {@link promise}. */
   get isAwaited(): boolean {
     return this.waiting !== undefined;
   }

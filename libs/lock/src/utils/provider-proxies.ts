@@ -1,6 +1,6 @@
 /**
- * An object from Nest's container may be a proxy. With Nest's option `instrument`, as for `@nestjs/observe`, every provider is one.
- * Each token of an object then has another identity, and its methods may be bound to that one object.
+ * Helpers for reading providers, which may be proxies. With Nest's option `instrument`, as `@nestjs/observe` uses it, every provider is a
+ * proxy. One object then has a different identity under each injection token, and its methods may come bound.
  */
 import { types } from 'node:util';
 
@@ -9,13 +9,15 @@ export function ownValue(object: object, name: PropertyKey): unknown {
   return Object.getOwnPropertyDescriptor(object, name)?.value;
 }
 
-/** The object itself or the prototype that has a property. Undefined if only a proxy answers to that name. */
+/**
+ * Finds the object or prototype on which a property is stored. Undefined if there is none, even if a proxy returns a value for that name.
+ */
 export function ownerOf(object: object | null, name: PropertyKey): object | undefined {
   if (object === null) return undefined;
   return Object.hasOwn(object, name) ? object : ownerOf(Reflect.getPrototypeOf(object), name);
 }
 
-/** Reads a function where it is stored, so that it keeps its identity, and acts on the `this` that it gets. */
+/** Reads a method past any proxy, which might bind it. The method then keeps its identity, and uses the `this` that it is called with. */
 export function unbound<T extends object, Name extends keyof T>(object: T, name: Name): T[Name] {
   return (ownValue(ownerOf(object, name) ?? {}, name) as T[Name]) ?? object[name];
 }
@@ -23,9 +25,10 @@ export function unbound<T extends object, Name extends keyof T>(object: T, name:
 const firstForms = new WeakMap<object, object>();
 
 /**
- * One identity for all proxies of a client: the first form of it that was seen here. Any other object keeps its own identity.
+ * Gives all proxies of one database client the same identity, so that a client can be the key of a map. For a proxy, it returns the first
+ * form of that client that was passed here. An object that is no proxy is returned as it is.
  *
- * @param part - a property whose object no other client has
+ * @param part - a property of the client whose value no other client shares, such as its pool
  */
 export function firstFormOf<T extends object>(client: T, part: keyof T): T {
   const key = ownValue(client, part);
@@ -34,7 +37,10 @@ export function firstFormOf<T extends object>(client: T, part: keyof T): T {
   return types.isProxy(client) ? first : client;
 }
 
-/** Undefined if it throws. A provider may be a mock, have a getter that throws, or be a proxy that works only inside a request. */
+/**
+ * Runs work, and returns undefined if it throws. That is for inspecting providers: one may be a mock, have a getter that throws, or be a
+ * proxy that works only inside a request.
+ */
 export function attempt<T>(work: () => T): T | undefined {
   try {
     return work();

@@ -8,25 +8,29 @@
 
 const MASK = '***';
 
-/** Each keeps its first group. The bounds keep the search linear in a long text. */
+/**
+ * The places in a text where a password can stand. The first group of each pattern is kept, and the rest is masked. The bounded repeats
+ * keep the search linear in a long text.
+ */
 const PLACES: readonly RegExp[] = [
-  // Options as JSON, or as Node prints them. First, because a URL before them would be taken to end at their @.
+  // Options as JSON, or as Node prints them. This pattern comes first, because otherwise a URL earlier in the text would be taken to end at
+  // an @ in the password.
   /(password\\?["']?: ?(\\?["']))(?:(?!\2)(?:\\.|.)){0,4096}/gi,
-  // The login of a URL whose password has spaces. `host:6379` is none.
+  // The login of a URL whose password has spaces. `host:6379` is a port, not a login.
   /(:\/\/)(?![^\s:]*:\d+\b)[^\s:/[]{0,256}:.{0,4096}(?<!\s)(?=@)/g,
   // The login of any other URL, with whatever was not escaped.
   /(:\/\/)(?:[^\s/:]{0,256}:\S{0,4096}|[^\s/]{0,4096})(?=@)/g,
-  // The same in a URL that was escaped as a whole.
+  // The login of a URL that was percent-encoded as a whole.
   /(%3A(?:%2F%2F|\/\/))\S{0,4096}(?=@|%40)/gi,
-  // A query, or a connection string of libpq or .NET.
+  // The query string of a URL, or a connection string of libpq or .NET.
   /((?:password|pwd)(?:=|%3D))(?:'[^']*'|[^\s&"']+)/gi,
-  // Redis repeats the start of a command that it doesn't know.
+  // If a server doesn't know AUTH or HELLO, its error repeats the arguments, which include the password.
   /(unknown command .(?:auth|hello)., with args beginning with: )[^\n]*/gi,
 ];
 
 /**
- * `user:password@host` with or without a scheme, and with up to five spaces. A key such as `user:ann@example.com` looks the
- * same.
+ * Matches `user:password@host` with or without a scheme, and with up to five spaces in the password. A key such as `user:ann@example.com`
+ * looks the same, so this pattern is used only for messages about settings.
  */
 const BARE_LOGIN =
   /((?:^|[\s"'])(?:\w+:\/\/)?)[\w.-]{0,256}:(?!\/\/)[^\s<]\S{0,4096}(?: \S{1,256}){0,5}(?<![\s"'`(])(?=@[\w[])/g;
@@ -54,7 +58,7 @@ export function withoutSecrets<Failure>(error: Failure): Failure {
 
 class Cleaning {
   private readonly seen = new Map<object, unknown>();
-  /** The passwords of refused logins, which a proxy may have repeated in its answer. */
+  /** The passwords of failed logins. A proxy in front of Redis may have repeated one in its error message. */
   private readonly passwords: RegExp[] = [];
 
   clean(value: unknown): unknown {
@@ -70,7 +74,7 @@ class Cleaning {
   }
 
   private cleanError(error: Error): void {
-    // The texts come last, because they may repeat a password that a cause reveals.
+    // The message and the stack are cleaned last, because they may repeat a password that is only found in a cause.
     const texts = ['message', 'stack'];
     const names = Object.getOwnPropertyNames(error).filter((name) => !texts.includes(name));
     for (const [name, change] of this.changesOf(error, names)) Reflect.defineProperty(error, name, change);
@@ -95,7 +99,7 @@ class Cleaning {
   private changesOf(owner: object, names: readonly string[]): [string, PropertyDescriptor][] {
     return names.flatMap((name): [string, PropertyDescriptor][] => {
       const value: unknown = Object.getOwnPropertyDescriptor(owner, name)?.value;
-      // Code can still read it, but loggers don't.
+      // A client holds its password. As a getter that is not enumerable, code can still read the client, but loggers don't print it.
       if (isClient(value)) return [[name, { get: () => value, enumerable: false }]];
       const cleaned = typeof value === 'string' && SECRET_NAME.test(name) ? MASK : this.clean(value);
       return Object.is(cleaned, value) ? [] : [[name, { value: cleaned }]];
@@ -108,7 +112,7 @@ class Cleaning {
   }
 }
 
-/** Also true for the errors of another realm. */
+/** Whether a value is an error, also one of another realm, such as Node's own errors under Jest. */
 function isError(value: object): value is Error {
   return value instanceof Error || Error.isError(value);
 }
@@ -118,13 +122,13 @@ function isData(value: object): boolean {
   return Array.isArray(value) || prototype === null || Object.getPrototypeOf(prototype) === null;
 }
 
-/** A connection, pool or URL. The pool of `pg` puts the connection on its errors. */
+/** Whether a value is a connection, a pool or a URL, which may hold a password. The pool of `pg` attaches the connection to its errors. */
 function isClient(value: unknown): boolean {
   if (typeof value !== 'object' || value === null || isError(value) || isData(value)) return false;
   return 'emit' in value || 'password' in value;
 }
 
-/** The command that ioredis puts on an error. */
+/** Whether this is an AUTH or HELLO command, which ioredis attaches to the error of a failed login. */
 function isLogin(data: object): data is { readonly args: readonly unknown[] } {
   const { name, args } = data as { readonly name?: unknown; readonly args?: unknown };
   return typeof name === 'string' && /^(auth|hello)$/i.test(name) && Array.isArray(args);

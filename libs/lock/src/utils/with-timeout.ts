@@ -3,7 +3,10 @@ import { clearTimeout, setTimeout } from 'node:timers';
 /** The longest delay that a Node timer takes, about 24 days. */
 export const LONGEST_TIMER = 2 ** 31 - 1;
 
-/** Waits for work, but no longer than `limit` milliseconds. On the real timers, which a test's fake ones don't stop. */
+/**
+ * Waits for work, but resolves after `limit` milliseconds at the latest. It uses the real timers, so that a test with fake timers doesn't
+ * hang.
+ */
 export function withTimeout(limit: number, work: Promise<unknown>): Promise<void> {
   return new Promise((resolve, reject) => {
     const timer = setTimeout(resolve, Math.min(limit, LONGEST_TIMER));

@@ -1,17 +1,20 @@
-/** How the library wraps a method of another package. Only the short-lived `tx` or query of a client may get one by assignment. */
+/**
+ * Wraps methods of other packages. Use this instead of assigning a method, except on a short-lived object such as a client's `tx` or query.
+ */
 import { ownerOf, unbound } from './provider-proxies.js';
 import { processGlobal } from './process-global.js';
 
 export type Method = (...args: unknown[]) => unknown;
 
 /**
- * Wraps a method of an object or a prototype. The wrapper gets that method twice: bound to the `this` of its call, and as it is. Does
- * nothing if there is no such method.
+ * Wraps a method of an object or a prototype, and does nothing if there is no such method. The wrapper gets the original method twice: as
+ * `bound`, with the `this` of the call, and as `native`, unbound.
  *
- * - The new method is a proxy, so that a spy stays one.
- * - Applications copy clients, often to add a tenant. So it passes its `this` on, and hides from `Object.assign()` if it was inherited.
+ * - The new method is a proxy of the original, so that a spy of a test still looks like a spy.
+ * - Applications copy clients, often to add a tenant. So the new method uses the `this` of each call. If the original was inherited, the
+ *   new method is not enumerable, so that `Object.assign()` doesn't copy it.
  *
- * @returns a function that undoes it, unless other code has replaced the method since.
+ * @returns a function that removes the wrapper, unless other code has replaced the method since.
  */
 export function wrapMethod<Self = object, Args extends unknown[] = unknown[]>(
   object: object,
@@ -24,7 +27,7 @@ export function wrapMethod<Self = object, Args extends unknown[] = unknown[]>(
   const above = own === undefined && ownerOf(object, name) ? Reflect.getPrototypeOf(object) : null;
   const value = new Proxy(native as Method, {
     apply(first, given: Self | undefined, args: Args) {
-      // A test may put a spy on the class later.
+      // An inherited method is looked up at each call, because a test may put a spy on the class after the wrapping.
       const method = (above === null ? first : Reflect.get(above, name)) as Method;
       const self = given ?? (object as Self);
       return wrapper((...passed) => Reflect.apply(method, self, passed), args, self, method);
@@ -45,7 +48,10 @@ export function wrapMethod<Self = object, Args extends unknown[] = unknown[]>(
 
 const purposes = processGlobal('patch-purposes', () => new WeakMap<object, Set<string>>());
 
-/** True once per object and purpose, for all applications of the process, and all copies of this package. */
+/**
+ * Returns true only the first time for each object and purpose, so that an object is patched once. That holds across all applications of
+ * the process, and all copies of this package.
+ */
 export function isFirstPatch(object: object, purpose: string): boolean {
   const known = purposes.get(object) ?? new Set<string>();
   if (known.has(purpose)) return false;

@@ -1,12 +1,16 @@
+/** Attaches metadata to strategies and their factories, for code that must know a strategy without building it, or name it in the log. */
 import type { LockStrategy, LockStrategyFactory } from '../lock-strategy.js';
 import type { LockTransactionsFactory } from '../lock-transactions.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-/** What `replaceLocks` must know of a strategy. It can't build one, because that may connect to the store. */
+/**
+ * What `replaceLocks` must know about a strategy that it replaces. It can't build the strategy to find out, because that may connect to the
+ * store.
+ */
 export interface FactoryMetadata {
   /** The `resources` of the strategy. */
   readonly resources?: readonly string[] | undefined;
-  /** Only where the lock is a transaction: the same transactions without a lock. */
+  /** Set if the strategy's lock is a transaction, as with `typeormLock()`. It builds the same transactions without a lock. */
   readonly transactions?: LockTransactionsFactory;
   /** The name of the data source of those transactions. Undefined for the default one. */
   readonly dataSource?: string | undefined;
@@ -14,17 +18,20 @@ export interface FactoryMetadata {
 
 const facts = processGlobal('factory-facts', () => new WeakMap<LockStrategyFactory, FactoryMetadata>());
 
-/** If a factory has passed Nest's container, its proxy still shows this property, and a wrapper of it this metadata. */
+/**
+ * The metadata is also stored on the factory, under this symbol. If Nest's container turns the factory into a proxy, the property is still
+ * visible. If it wraps the factory, the wrapper gets the reflected metadata.
+ */
 const FACTS = Symbol.for('nestjs-distributed-lock:facts');
 
-/** Notes the facts of a factory, and returns the factory. */
+/** Attaches metadata to a factory, and returns the factory. */
 export function withMetadata(given: FactoryMetadata, factory: LockStrategyFactory): LockStrategyFactory {
   facts.set(factory, given);
   Reflect.defineMetadata(FACTS, given, factory);
   return Object.defineProperty(factory, FACTS, { value: given, configurable: true });
 }
 
-/** Empty for a factory of the application's own. */
+/** The metadata of a factory. It is empty for a custom strategy. */
 export function metadataOf(factory: LockStrategyFactory): FactoryMetadata {
   const wrapper = Object(factory) as object;
   return (facts.get(factory) ??
@@ -35,13 +42,13 @@ export function metadataOf(factory: LockStrategyFactory): FactoryMetadata {
 
 const names = processGlobal('strategy-names', () => new WeakMap<LockStrategy, string>());
 
-/** Notes what users write to get a strategy, such as `sqlLock()`, and returns the strategy. */
+/** Records the name under which users know a strategy, such as `sqlLock()`, and returns the strategy. */
 export function named<Strategy extends LockStrategy>(name: string, strategy: Strategy): Strategy {
   names.set(strategy, name);
   return strategy;
 }
 
-/** For the log. A strategy of the application's own has the name of its class. */
+/** The name of a strategy for the log. A custom strategy has the name of its class. */
 export function strategyNameOf(strategy: LockStrategy): string {
   const name = names.get(strategy) ?? strategy.constructor?.name;
   return name && name !== 'Object' ? name : 'a strategy of your own';

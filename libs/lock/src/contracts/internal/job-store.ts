@@ -11,7 +11,8 @@ export interface JobStore {
   /** Reads all texts. */
   list(): Promise<readonly StoredText[]>;
   /**
-   * Replaces a text, if it is still the expected one. Undefined stands for no text. It may answer false although it has replaced it.
+   * Compare-and-set: replaces a record's text if it is still the expected one. Undefined stands for no record. The result may be false
+   * although the text was replaced.
    *
    * @param keepFor - whole milliseconds after which the store may delete the new text
    */
@@ -29,15 +30,15 @@ export interface StoredText {
   readonly now: number;
 }
 
-/** A symbol, because a user's strategy may have a member of any name. */
+/** The property that holds a strategy's job store. It is a symbol, so that it can't collide with a member of a custom strategy. */
 const JOB_STORE = Symbol.for('nestjs-distributed-lock:job-store');
 
-/** Gives a strategy its records. The strategy closes what they need. */
+/** Attaches a job store to a strategy. The strategy must close the connections that the job store uses. */
 export function withJobStore<Strategy extends LockStrategy>(strategy: Strategy, store: JobStore): Strategy {
   return Object.defineProperty(strategy, JOB_STORE, { value: store });
 }
 
-/** Undefined if the strategy keeps no records. */
+/** The job store of a strategy. Undefined if the strategy keeps no job records. */
 export function jobStoreOf(strategy: LockStrategy): JobStore | undefined {
   return JOB_STORE in strategy ? (strategy[JOB_STORE] as JobStore) : undefined;
 }

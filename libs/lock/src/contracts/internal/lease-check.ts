@@ -1,14 +1,15 @@
 /**
- * A **confirmation** asks the store whether a lease is still held. A lease has only `extend()` for that, and may answer by itself
- * unless it is asked for more than `remaining`. So a confirmation asks for the next whole millisecond.
+ * A **confirmation** asks the store whether a lease is still held. A lease has no method for that but `extend()`, which may return without
+ * asking the store if the lease lasts long enough already. So a confirmation extends the lease to one millisecond more than `remaining`.
  *
- * The built-in leases recognize such an extension, and send an ordinary renewal. Otherwise its margin would add up: 2 % in Redis, with
- * each step of an import. They recognize it by their signal, because a user's own object around a lease passes that on.
+ * The built-in leases recognize such an extension, and send an ordinary renewal instead. Otherwise the safety margin of each extension, 2 %
+ * with Redis, would add up over the steps of a long import. They recognize a confirmation by the lease's signal, because a custom wrapper
+ * around a lease passes the signal on.
  */
 import type { StrategyLease } from '../lock-strategy.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-/** The durations that unanswered confirmations have asked for. */
+/** The durations of the confirmations that are still running, by the signal of their lease. */
 const unanswered = processGlobal('confirmations', () => new WeakMap<AbortSignal, number[]>());
 
 /** @throws {LockLostError} the store no longer has the lock. */

@@ -1,4 +1,7 @@
-/** Refusals that a test has asked for. They end even the long wait of an event, which asks again after any other. */
+/**
+ * Marks the errors that a test makes `TestLocks` throw. An event handler usually retries a busy or unavailable lock for minutes, but it
+ * gives up at once after a marked error.
+ */
 import type { LockError } from '../lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';
 

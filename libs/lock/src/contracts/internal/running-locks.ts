@@ -3,14 +3,14 @@ import type { LockEvent, LockInstrumentation } from '../lock-events.js';
 
 export interface RunningLock {
   readonly event: LockEvent;
-  /** By `performance.now()`. Undefined while the call waits. */
+  /** When the call got the lock, by `performance.now()`. Undefined while the call waits. */
   readonly takenAt: number | undefined;
 }
 
-/** A symbol, because an application's subclass may have a member of any name. */
+/** The name of the method below. It is a symbol, so that it can't collide with a member of a custom instrumentation. */
 export const OBSERVE = Symbol.for('nestjs-distributed-lock:observe');
 
 export interface Observer extends LockInstrumentation {
-  /** Gets the locks that an application's calls hold or await, to read at any time. */
+  /** Called once, with a live view of the locks that the application's calls hold or wait for. Gauges can read the view at any time. */
   [OBSERVE]?(locks: Iterable<RunningLock>): void;
 }

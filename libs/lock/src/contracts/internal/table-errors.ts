@@ -1,10 +1,16 @@
-/** Errors that a migration can mend. The application may migrate in `onModuleInit`, so such an error fails its start only after that. */
+/**
+ * Marks errors that a migration can cure. The application may run its migrations in `onModuleInit`, so the startup repeats the check after
+ * that hook, and fails only then.
+ */
 import type { LockConfigurationError } from '../lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';
 
 const tableErrors = processGlobal('table-errors', () => new WeakSet<object>());
 
-/** Notes that the error is about a missing, old or inaccessible table. A `connect()` that throws it must work when it is called again. */
+/**
+ * Marks an error as being about a missing, old or inaccessible table. A `connect()` that throws such an error must work when it is called
+ * again.
+ */
 export function asTableError(error: LockConfigurationError): LockConfigurationError {
   tableErrors.add(error);
   return error;

@@ -1,19 +1,20 @@
 /**
- * Tells a generated id, whose letter case is data, from text that people type in any case. Ids that count in base62 or base64 differ
- * only in case, and a call that skips a busy lock would drop one as the duplicate of another. A change moves locks: see `stored-key.ts`.
+ * Keys are usually compared in lower case, because people type `Ann` or `ann`. But two generated ids in base62 or base64 can differ only in
+ * case, and with `whenBusy: 'skip'`, one would be dropped as a duplicate of the other. This file recognises such ids, so that they keep
+ * their case. A change here changes stored keys: see `stored-key.ts`.
  */
 
-/** Whether a segment of a key has such an id. An e-mail address never has. */
+/** Whether a segment of a key contains a generated id. An e-mail address never counts as one. */
 export function hasGeneratedId(segment: string): boolean {
   if (segment.length < 15 || !/[A-Z]/.test(segment) || segment.includes('@')) return false;
   return (segment.match(/[\w+/=-]{15,}/g) ?? []).some((text) => isGenerated(text.replace(AFFIXES, '')));
 }
 
-/** What a template or a prefix adds, as in `order_<id>_items` and `cus_<id>`. */
+/** The words around an id that a template or a prefix adds, as in `order_<id>_items` and `cus_<id>`. */
 const AFFIXES = /^(?:[a-z]+[-_/])+|(?:[-_/][a-z]+)+$/g;
 
 function isGenerated(id: string): boolean {
-  // Shorter runs are the groups of a gift card's code.
+  // Only runs of seven or more letters and digits count. Shorter runs are usually the groups of a code that people type, as on a gift card.
   const runs: readonly string[] = id.length < 14 ? [] : (id.match(/[A-Za-z\d]{7,}/g) ?? []);
   if (runs.some((run) => SALESFORCE_ID.test(run))) return true;
   const mixed = runs.filter((run) => MIXED_CASE.test(run) && !ANY_CASE.test(run));
@@ -22,12 +23,18 @@ function isGenerated(id: string): boolean {
 
 const MIXED_CASE = /^(?=.*[a-z]).*[A-Z]/;
 
-/** Hex text and ULIDs. */
+/** Hex text and ULIDs, which mean the same in either case. */
 const ANY_CASE = /^(?:(?:0x)?[\da-f]+|[0-7][\da-hjkmnp-tv-z]{25})$/i;
 
-/** `BlackFriday2027` is two words and a number. Few of the pieces of `NffrFeUfNV2Hib` are words. */
+/**
+ * Splits text at changes of case, and at digits. `BlackFriday2027` becomes two words and a number, whereas few pieces of `NffrFeUfNV2Hib`
+ * are words.
+ */
 const PIECES = /[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+/g;
 const WORD = /^(?=.*[aeiouy]).{3}/i;
 
-/** Mostly digits, so the end of its counter can look like a word or hex text. Without a capital, it is a padded number. */
+/**
+ * A Salesforce id needs a rule of its own: it is mostly digits, and its end can look like a word or hex text. Without a capital letter,
+ * such a text is just a padded number.
+ */
 const SALESFORCE_ID = /^(?=.*[A-Z])[\da]\w{5}000\w{6}(?:\w{3})?$/;

@@ -1,3 +1,4 @@
+/** The syntax of a key, such as `stock:42`: its segments, the escaping of values, and the keys that are rejected. */
 import { LockKeyError } from '../lock-error.js';
 import { hexOfObjectId } from './mongo-object-id.js';
 
@@ -12,7 +13,7 @@ export function isOverlong(text: string): boolean {
   return text.length > MAX_KEY_BYTES;
 }
 
-/** Stands for all keys that are not worth a name of their own, such as ids. */
+/** The name under which statistics group the keys that get no entry of their own, such as bare ids. */
 export const OTHER_KEYS = '<other keys>';
 
 const RESERVED = /[:%<>{}\p{Cc}]/gu;
@@ -29,7 +30,8 @@ export function escapeSegment(value: string | number | bigint | { toHexString():
 export function escapeSegment(value: unknown): string {
   if (typeof value !== 'string') return textOfId(value);
   if (isOverlong(value)) {
-    // A key function may hash the result, so it is not refused. One `replace` would keep all its matches in memory.
+    // An overlong value is escaped too, because a key function may hash the result. It is done in halves, because a single `replace` would
+    // keep all its matches in memory.
     const half = value.length >> 1;
     return escapeSegment(value.slice(0, half)) + escapeSegment(value.slice(half));
   }
@@ -62,7 +64,10 @@ export function resourceOf(key: string): string {
 /** What a missing value becomes in a template literal. All calls without it would share one lock. */
 const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
 
-/** The first segment that stands for a missing value. Two colons belong to a value, such as an IPv6 address. */
+/**
+ * Finds the first segment that stands for a missing value, such as `undefined`. Two colons in a row are no empty segment, because an IPv6
+ * address has them.
+ */
 export function forgottenSegmentOf(key: string): string | undefined {
   return key
     .replace(/^::|::$/g, '')
@@ -70,7 +75,10 @@ export function forgottenSegmentOf(key: string): string | undefined {
     .find((segment) => FORGOTTEN.has(segment));
 }
 
-/** The start of a refused key, for a message. It may come from a client, so it must not forge a log line or steer a terminal. */
+/**
+ * Shortens and escapes a key for a message. The key may come from a client, so it must not be able to forge a log line or control a
+ * terminal.
+ */
 export function printable(key: string, maxLength = 100): string {
   const start = key.length > maxLength ? `${key.slice(0, 60)}…` : key;
   return JSON.stringify(start)

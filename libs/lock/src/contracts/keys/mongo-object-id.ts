@@ -4,12 +4,15 @@ interface ObjectId {
   toHexString(): string;
 }
 
-/** The 24 digits of an ObjectId, in lower case. Undefined for all else, also for JSON that claims the type: it has no methods. */
+/**
+ * The 24 hex digits of an ObjectId, in lower case. Undefined for any other value. That includes JSON that only claims the type, because it
+ * has no `toHexString()`.
+ */
 export function hexOfObjectId(value: unknown): string | undefined {
   if (typeof value !== 'object' || value === null) return undefined;
   const id = value as ObjectId;
   try {
-    // Before bson 5 it is 'ObjectID'.
+    // Before bson 5, the type is spelled 'ObjectID'.
     if (id._bsontype !== 'ObjectId' && id._bsontype !== 'ObjectID') return undefined;
     // With `cacheHexString`, an ObjectId keeps the case of the text that it was made of.
     const hex = id.toHexString().toLowerCase();

@@ -15,17 +15,23 @@ export function storedKey(key: string, { normalize }: { readonly normalize?: boo
   if (!MAY_BE_RESPELLED.test(key)) return key.split(':').map(inPlainCase).join(':');
   const segments = unescaped(key).split(':').map(inPlainCase);
   const stored = segments.map((segment) => escapeSegment(plainSegment(segment))).join(':') || key;
-  // Escapes can make it longer than the typed key.
+  // Escaping can make the stored key longer than the limit, although the typed key fits. Such a key is hashed.
   if (Buffer.byteLength(stored) <= MAX_KEY_BYTES) return stored;
   return `sha256:${hash('sha256', stored)}`;
 }
 
-/** The first of several segments is a name, such as `userProfile`, and keeps its capitals. */
+/**
+ * Lowers the case of a segment. The first of several segments is a name, such as `userProfile`, and keeps its capitals. So does a generated
+ * id.
+ */
 function inPlainCase(segment: string, index: number, all: readonly string[]): string {
   return (index === 0 && all.length > 1) || hasGeneratedId(segment) ? segment : segment.toLowerCase();
 }
 
-/** What the store may have locked for a key whose call is unknown, the closest spelling first. */
+/**
+ * The forms in which the store may have a key, the closest spelling first. It is for code such as the dashboard's search, which doesn't
+ * know the `normalize` option of the call that took the lock.
+ */
 export function storedForms(key: string): readonly string[] {
   return [...new Set([key, withLowerCaseUuids(key), storedKey(key)])];
 }
@@ -42,21 +48,28 @@ export function withLowerCaseUuids(key: string): string {
 const PLAIN_KEY = new RegExp(`^[A-Za-z_.-]{1,31}(?::(?:[1-9]\\d*|[a-z]{1,31}|${UUID}))+$`);
 
 /**
- * Misses the keys in which only capitals can differ, as in `cus_NffrFeUf`. The full rule would cost those a tenth of a free Redis lock.
- * It finds other characters, what may be a UUID or a padded number, `-0`, and a key that may be too long.
+ * Finds the keys that need the full normalization: those with other characters than letters, digits, `_`, `:` and `-`, a possible UUID, a
+ * padded number, `-0`, or too many characters. Other keys, such as `cus_NffrFeUf`, need only their case lowered. The full rule would cost
+ * them a tenth of a free Redis lock.
  */
 const MAY_BE_RESPELLED = /[^\w:-]|(?:[0-9a-f]-?){32}|(?<!\d)0\d+(?![a-z\d])|-0(?::|$)|^:*$|^.{1000}/i;
 
 /** What `escapeSegment` writes. */
 const ESCAPES = /%(?:[0189][0-9a-f]|25|3[ace]|7[bdf])/gi;
 
-/** A placeholder has escaped its value, and a function hasn't. That value may have escapes of its own, as a URL does. */
+/**
+ * Removes all escapes, so that a key from a template, which escapes its values, equals the same key from a function, which doesn't. It
+ * repeats, because a value such as a URL may have escapes of its own.
+ */
 function unescaped(key: string): string {
   const text = key.replace(ESCAPES, (escape) => unescapeSegment(escape.toUpperCase()));
   return text === key ? key : unescaped(text);
 }
 
-/** As PostgreSQL reads them: in braces, and with or without a hyphen after any four digits. But 32 decimal digits are a padded number. */
+/**
+ * Matches UUIDs in all spellings that PostgreSQL reads: in braces, and with or without a hyphen after any four digits. But 32 decimal
+ * digits count as a padded number.
+ */
 const SPELLED_UUIDS = new RegExp(
   `(\\{?(?<![0-9a-f])(?!\\d{32})(?:${UUID}|(?:[0-9a-f]{4}-?){7}[0-9a-f]{4}(?!-[0-9a-f]{4}))(?![0-9a-f])\\}?)`,
   'i',
@@ -66,7 +79,10 @@ const NUMBERS = /(?<![\p{L}\d]|\d\.)\+?\d+(?:\.0*$)?(?![\p{L}\d])/gu;
 /** A word that ends with its only number: `inv0042`. */
 const NUMBERED_WORD = /^(\D+)0+(?=\d+$)/;
 
-/** A template may have text around its placeholder, as in `order-<id>-items`, so the value can stand anywhere in its segment. */
+/**
+ * Normalizes the numbers and UUIDs in a segment. They can stand anywhere in it, because a template may have text around its placeholder, as
+ * in `order-<id>-items`.
+ */
 function plainSegment(segment: string): string {
   if (hasGeneratedId(segment)) return withLowerCaseUuids(segment.trim());
   const text = segment
@@ -82,7 +98,7 @@ function plainSegment(segment: string): string {
   return plain === '-0' ? '0' : plain;
 }
 
-/** Several numbers are a date or a version, whose zeros belong to it. */
+/** Removes the leading zeros of a text's only number. A text with several numbers is a date or a version, whose zeros belong to it. */
 function withPlainNumber(text: string): string {
   return text.match(NUMBERS)?.length === 1
     ? text.replace(NUMBERS, plainNumber)

@@ -1,13 +1,17 @@
+/** Rejects unknown and misplaced options, with advice for the usual mistakes. */
 import { LockConfigurationError } from '../lock-error.js';
 
 /** The name of every option of an interface: the compiler says when one is missing or too many. */
 export type OptionNames<Options> = Readonly<Record<keyof Options, true>>;
 
-/** Advice for the first mistakes with a function. Each is a sentence without its full stop. */
+/**
+ * Advice on how to call a function such as `redisLock()`, for the errors of {@link checkKnownOptions}. Each is a sentence without its full
+ * stop.
+ */
 export interface Usage {
-  /** For a URL, a list, a client or the like in place of the options. */
+  /** Shown if the function got a URL, a list or a client instead of its options. */
   readonly call: string;
-  /** For a setting of a connection, such as `host`, among the options. */
+  /** Shown if the options contain a connection setting, such as `host`. */
   readonly connection?: string;
 }
 
@@ -39,7 +43,7 @@ export function checkKnownOptions<Options extends object>(
   const unknown = Object.keys(given).find((name) => !Object.hasOwn(names, name));
   if (unknown === undefined) return;
   if (Array.isArray(given)) throw notOptions('an array');
-  // The module has called it in place of the factory that it returns.
+  // The user wrote `strategy: redisLock` without calling it, so the module has called `redisLock` as a factory, with a `StrategyContext`.
   if (unknown === 'strategy' && 'get' in given) {
     throw new LockConfigurationError(`${where} must be called: write ${where}({ … }) instead of ${where}.`);
   }

@@ -1,3 +1,4 @@
+/** The options of a lock: their types, their defaults, and the checks of their values. */
 import { LONGEST_TIMER } from '../../utils/with-timeout.js';
 import { LockConfigurationError, LockError, type LockBusyError } from '../lock-error.js';
 import type { OptionNames } from './known-options.js';
@@ -127,9 +128,9 @@ export type LockDefaults = Pick<
   | 'normalize'
 >;
 
-/** What an application adds to the options of its locks. */
+/** The defaults that `LockModule` applies to the options of every lock. */
 export interface ApplicationDefaults extends LockDefaults {
-  /** Whether a `transaction` that reads like a switch is the name of a data source. */
+  /** Whether a word such as `'on'` or `'1'`, given as `transaction`, is the name of a data source instead of a switch. */
   readonly isDataSource?: (word: string) => boolean;
 }
 
@@ -163,9 +164,9 @@ export function resolveLockOptions(
   const { whenBusy = LOCK_DEFAULTS.whenBusy } = options;
   const waitTime = whenBusy === 'skip' ? 0 : (defaults.waitTime ?? LOCK_DEFAULTS.waitTime);
   const limit = limitOf(options);
-  // A lock with several holders can't have a transaction, so that default is not meant for it.
+  // A lock with several holders can't have a transaction, so the module's default for `transaction` doesn't apply to it.
   const transaction = options.transaction ?? (limit === undefined ? defaults.transaction : undefined);
-  // One by one, because every call comes here, and spreads cost microseconds.
+  // The fields are copied one by one, because every call comes here, and spreads cost microseconds.
   return {
     strategy: options.strategy,
     waitTime: options.waitTime ?? waitTime,
@@ -182,7 +183,7 @@ export function resolveLockOptions(
   };
 }
 
-/** The option `transaction` with a word such as `'0'` or `'on'` read. Other text names a data source. */
+/** Turns a `transaction` such as `'0'` or `'on'` into a boolean. Any other text is the name of a data source, and stays. */
 export function transactionOf(
   given: LockOptions['transaction'],
   { isDataSource }: ApplicationDefaults = {},
@@ -192,16 +193,17 @@ export function transactionOf(
   return typeof read === 'boolean' && !isDataSource?.(given) ? read : given;
 }
 
-/** As in `LockRequest`: undefined for an exclusive lock. */
+/** The `limit` for a `LockRequest`: undefined for an exclusive lock, and `Infinity` for a shared one. */
 export function limitOf({ limit, shared }: Pick<LockOptions, 'limit' | 'shared'>): number | undefined {
   if (shared === true) return Infinity;
   return limit === 1 ? undefined : limit;
 }
 
 /**
- * Reads options as they were typed, and checks them.
+ * Parses the options that were given as text, and checks all of them.
  *
- * @param listed - the options that the error for an unknown one offers. Those of every lock pass, because calls may share one object.
+ * @param listed - the options that the error about an unknown option suggests. All options of a lock are accepted anyway, because an
+ *   application may pass one object to several kinds of calls.
  * @throws {LockConfigurationError} as {@link checkLockOptions}.
  */
 export function readLockOptions<Options extends LockOptions>(
@@ -229,7 +231,10 @@ export function mayMeanSeconds(options: Pick<LockOptions, 'waitTime'>): boolean 
   return waitTime >= 1 && waitTime <= 60 && Number.isInteger(waitTime) && !(WAIT_HAS_UNIT in options);
 }
 
-/** Only `true` and `false` are certain before the application's data sources are known. {@link transactionOf} reads the rest. */
+/**
+ * Parses `'true'` and `'false'`. Other words, such as `'on'`, could name a data source, so {@link transactionOf} parses them once the data
+ * sources are known.
+ */
 function readTransaction(typed: string, where: string): boolean | string {
   const text = unquoted(typed);
   if (text === '') {
@@ -329,7 +334,7 @@ export const LOCK_OPTIONS: OptionNames<LockOptions> = {
   shared: true,
 };
 
-/** The {@link OptionNames} of any place. */
+/** The names of the options that one decorator or method accepts. */
 export type OptionList = Readonly<Record<string, true>>;
 
 const CHOICES = { whenLost: ['throw', 'ignore'], whenUnavailable: ['throw', 'run'] } as const;
@@ -347,7 +352,7 @@ const KINDS: Required<SettingKinds<Omit<LockOptions, 'strategy' | 'transaction' 
   normalize: 'boolean',
 };
 
-/** Throws if the value of an option is wrong. It gets only options that are set. */
+/** Throws if the value of an option is wrong. It is called only for options that are set. */
 type Check = (where: string, name: string, value: unknown) => void;
 
 /** The check of each option. Of several wrong options, the error names the first in this order. */
@@ -369,7 +374,7 @@ const CHECKS: Readonly<Record<keyof LockOptions, Check>> = {
 
 const CHECK_LIST = Object.entries(CHECKS) as readonly [keyof LockOptions, Check][];
 
-/** The names of these options in other libraries. */
+/** What other lock libraries call these options, so that the error about an unknown option can name the right one. */
 const ELSEWHERE = new Map([
   ['leaseTime', 'holdAtMost'],
   ['lockAtMostFor', 'ttl'],

@@ -1,9 +1,10 @@
 /**
- * Finds settings that work, but most likely not as they were meant. They are no errors, because each may also be right.
+ * Warns of options that work, but probably not as they were meant. They are no errors, because each may also be right.
  *
- * A string without a unit gets a warning if it looks like seconds. For the number `waitTime: 30`, only the `LockBusyError` says so. Quotes
- * and spaces around a `prefix` or `schema` are part of the name, though `redisLock()` refuses spaces. Removing them moves the locks, so
- * all servers must be stopped for that.
+ * - A duration without a unit, such as `'30'`, means milliseconds, and gets a warning if it looks like seconds. The number `waitTime: 30`
+ *   gets none at startup, but its `LockBusyError` says so.
+ * - Quotes and spaces around a `prefix` or `schema` are part of the name, though `redisLock()` rejects spaces. Removing them moves the
+ *   locks, so all servers must be stopped for that.
  */
 import { Logger } from '../../utils/logger.js';
 import { maskSettings } from '../../utils/secrets.js';
@@ -22,7 +23,7 @@ const LONG_DURATIONS = [
 
 const DURATIONS = [...LONG_DURATIONS, 'waitTime', 'holdAtLeast', 'ttl', 'retryDelay', 'nodeTimeout'];
 
-/** Usual for short waits, and for the time limits of tests. */
+/** Numbers that people really mean as milliseconds, for short waits and for the time limits of tests. */
 const USUAL_MILLISECONDS = [50, 100, 200];
 
 /**

@@ -1,9 +1,9 @@
 /**
- * The optional peers. npm, pnpm and Yarn accept every version of them, because an application may have one for another purpose. So the
- * code that needs a package checks it at the start.
+ * The optional peer packages. The manifest accepts every version of them, because an application may have one installed for another
+ * purpose. So the code that needs a package checks it at startup.
  *
- * It checks for the members that it uses, including an ORM's private ones, because a bundle has no `package.json`, and a future major
- * version may work as it is.
+ * That code checks for the members that it uses, including an ORM's private ones, instead of the version. A bundle has no `package.json`,
+ * and a future major version may work as it is.
  */
 import { LockConfigurationError } from '../lock-error.js';
 

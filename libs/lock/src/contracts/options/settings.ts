@@ -21,7 +21,7 @@ export type Settings<Options> = {
     | (Extract<Options[Name], number | boolean | readonly unknown[]> extends never ? never : string);
 };
 
-/** What a text stands for. A list of words is a choice among them, in any case. */
+/** How the text of an option is read. A list of words means that the text must be one of them, in any letter case. */
 type Kind = keyof typeof READERS | readonly string[];
 
 /** The kind of each option that may be text. */
@@ -44,7 +44,7 @@ const SWITCHES = new Map<string, boolean>([
   ...['false', 'no', 'off', '0'].map((word) => [word, false] as const),
 ]);
 
-/** Each returns undefined for text that it can't read. */
+/** The parser of each kind of option. A parser returns undefined for text that it can't read. */
 const READERS = {
   duration: (text: string): number | undefined => numberOf(text) ?? withUnits(text.toLowerCase()),
   seconds: (text: string): number | undefined => {
@@ -56,7 +56,7 @@ const READERS = {
   list: (text: string): string[] => text.split(',').map(unquoted).filter(Boolean),
 };
 
-/** Returns the options with their text read: the same object if that changes nothing, or if it is no object. */
+/** Parses the options that were given as text. Returns the same object if nothing had to be parsed, or if the options are no object. */
 export function fromText<Options extends object>(
   options: Settings<Options>,
   kinds: SettingKinds<Options>,
@@ -72,10 +72,13 @@ export function fromText<Options extends object>(
   return read as Options;
 }
 
-/** Lets a copy of options inherit from them, because they may be an instance of a class with getters. */
+/**
+ * Makes a copy of the options inherit from the original. The original may be an instance of a class with getters, which a spread doesn't
+ * copy.
+ */
 export function withGettersOf<Options extends object>(given: Options, copy: object): Options {
   if (Object.getPrototypeOf(given) === Object.prototype) return copy as Options;
-  // The proxy calls the getters on that instance.
+  // The proxy calls the getters with the original as `this`, because they may read its private fields.
   const inherited = new Proxy(given, { get: (target, name) => Reflect.get(target, name) });
   return Object.setPrototypeOf(copy, inherited) as Options;
 }
@@ -94,25 +97,31 @@ export function isUnset(value: unknown): boolean {
   return value === undefined || (typeof value === 'string' && unquoted(value) === '');
 }
 
-/** The option `tls` or `ssl` of a client, which would take `'false'` for true. The same value if it has no text, or is empty. */
+/**
+ * Parses the option `tls` or `ssl` of a client, which would take the text `'false'` for true. A value without text, or an empty one, is
+ * returned as it is.
+ */
 export function tlsOf(value: unknown): unknown {
   if (typeof value !== 'object' || value === null) return valueOf(value, 'boolean') ?? value;
   return fromText<{ rejectUnauthorized?: boolean }>(value, { rejectUnauthorized: 'boolean' });
 }
 
-/** Without the spaces and the pair of quotes that `docker run --env-file` and others leave around a value. */
+/** Removes the spaces and the pair of quotes that `docker run --env-file` and other tools leave around a value. */
 export function unquoted(text: string): string {
   const trimmed = text.trim();
   return /^(["'])((?:(?!\1).)*)\1$/s.exec(trimmed)?.[2]?.trim() ?? trimmed;
 }
 
-/** Whole numbers only, because `5.000` and `5,000` mean five in one country and five thousand in another. */
+/** Parses a whole number. Fractions are rejected, because `5.000` and `5,000` mean five in one country and five thousand in another. */
 function numberOf(text: string): number | undefined {
   if (text.toLowerCase() === 'infinity') return Infinity;
   return /^\d+(_\d+)*$/.test(text) ? Number(text.replaceAll('_', '')) : undefined;
 }
 
-/** `30s`, `1.5 h`, `1m30s`. Three decimals are as ambiguous as in {@link numberOf}, unless a zero leads them. */
+/**
+ * Parses a duration such as `30s`, `1.5 h` or `1m30s`. Three decimals, as in `5.000s`, are as ambiguous as in {@link numberOf}, and are
+ * rejected unless the number begins with a zero.
+ */
 function withUnits(text: string): number | undefined {
   let [total, end] = [0, 0];
   for (const [part, amount, unit = ''] of text.matchAll(/(0?\.\d+|\d+(?:\.\d\d?)?) *([a-z]+) */gy)) {
