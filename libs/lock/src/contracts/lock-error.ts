@@ -87,17 +87,17 @@ export class LockBusyError extends LockError {
 
   constructor(details: LockBusyDetails) {
     const { key, waited, queueLength, holder, remainingGracePeriod } = details;
-    const facts = [
+    const notes = [
       holder === undefined ? undefined : `held by ${holder}`,
       queueLength ? `${queueLength} ${queueLength === 1 ? 'call' : 'calls'} waiting` : undefined,
-    ].filter((fact) => fact !== undefined);
+    ].filter((note) => note !== undefined);
     const state =
       remainingGracePeriod === undefined
         ? 'is locked by another call'
         : `stays closed for another ${(remainingGracePeriod / 1_000).toFixed(1)} s, because its store restarted or lost data and an ` +
           'earlier holder may still be running';
     super(
-      `"${key}" ${state} (waited ${Math.round(waited)} ms${facts.map((fact) => `, ${fact}`).join('')}). ` +
+      `"${key}" ${state} (waited ${Math.round(waited)} ms${notes.map((note) => `, ${note}`).join('')}). ` +
         (remainingGracePeriod === undefined ? USUAL_ADVICE : GRACE_ADVICE),
       details,
     );
@@ -215,7 +215,7 @@ export const ENDING_STATEMENT = 'a statement ended its transaction';
  */
 export const HELD_TOO_LONG = 'it was held for holdAtMost';
 const NOT_RENEWED = 'it could not be renewed before its lease ended';
-const SHUT_DOWN = 'the application shut down and did not wait any longer';
+const SHUTDOWN_TIMED_OUT = 'the application shut down and did not wait any longer';
 
 /** What is appended to the `reason` of a {@link LockLostError} if the error rejects a query that was sent after the loss. */
 export const LATER_QUERY_REFUSED = 'A later query was refused';
@@ -234,7 +234,7 @@ const PREVENTIONS = [
     NOT_RENEWED,
     "If the process pauses or blocks its event loop, raise ttl, as in @DistributedLock(key, { ttl: '1m' }).",
   ],
-  [SHUT_DOWN, `${RAISE_SHUTDOWN_TIMEOUT}.`],
+  [SHUTDOWN_TIMED_OUT, `${RAISE_SHUTDOWN_TIMEOUT}.`],
 ] as const;
 
 const ADD_TRANSACTION =

@@ -22,7 +22,7 @@ export function unbound<T extends object, Name extends keyof T>(object: T, name:
   return (ownValue(ownerOf(object, name) ?? {}, name) as T[Name]) ?? object[name];
 }
 
-const firstForms = new WeakMap<object, object>();
+const canonicalClients = new WeakMap<object, object>();
 
 /**
  * Gives all proxies of one database client the same identity, so that a client can be the key of a map. For a proxy, it returns the first
@@ -33,7 +33,7 @@ const firstForms = new WeakMap<object, object>();
 export function firstFormOf<T extends object>(client: T, part: keyof T): T {
   const key = ownValue(client, part);
   if (typeof key !== 'object' || key === null) return client;
-  const first = firstForms.getOrInsert(key, client) as T;
+  const first = canonicalClients.getOrInsert(key, client) as T;
   return types.isProxy(client) ? first : client;
 }
 

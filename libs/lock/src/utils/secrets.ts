@@ -12,7 +12,7 @@ const MASK = '***';
  * The places in a text where a password can stand. The first group of each pattern is kept, and the rest is masked. The bounded repeats
  * keep the search linear in a long text.
  */
-const PLACES: readonly RegExp[] = [
+const SECRET_PATTERNS: readonly RegExp[] = [
   // Options as JSON, or as Node prints them. This pattern comes first, because otherwise a URL earlier in the text would be taken to end at
   // an @ in the password.
   /(password\\?["']?: ?(\\?["']))(?:(?!\2)(?:\\.|.)){0,4096}/gi,
@@ -40,7 +40,7 @@ const SECRET_NAME = /(password|passphrase|^pwd)$/i;
 /** The text without the passwords of URLs and connection strings. */
 export function maskSecrets(text: string): string {
   if (!/@|%40|password|pwd|unknown command/i.test(text)) return text;
-  return PLACES.reduce((masked, place) => masked.replace(place, `$1${MASK}`), text);
+  return SECRET_PATTERNS.reduce((masked, place) => masked.replace(place, `$1${MASK}`), text);
 }
 
 /** {@link maskSecrets} for a text that repeats a setting, which may be an address without its scheme. */
@@ -53,10 +53,10 @@ export function maskSettings(text: string): string {
  * identity and class. Other objects may be in use, so an error gets a copy of those that have a secret.
  */
 export function withoutSecrets<Failure>(error: Failure): Failure {
-  return new Cleaning().clean(error) as Failure;
+  return new SecretRemover().clean(error) as Failure;
 }
 
-class Cleaning {
+class SecretRemover {
   private readonly seen = new Map<object, unknown>();
   /** The passwords of failed logins. A proxy in front of Redis may have repeated one in its error message. */
   private readonly passwords: RegExp[] = [];

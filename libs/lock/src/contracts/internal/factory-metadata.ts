@@ -16,27 +16,30 @@ export interface FactoryMetadata {
   readonly dataSource?: string | undefined;
 }
 
-const facts = processGlobal('factory-facts', () => new WeakMap<LockStrategyFactory, FactoryMetadata>());
+const metadataByFactory = processGlobal(
+  'factory-facts',
+  () => new WeakMap<LockStrategyFactory, FactoryMetadata>(),
+);
 
 /**
  * The metadata is also stored on the factory, under this symbol. If Nest's container turns the factory into a proxy, the property is still
  * visible. If it wraps the factory, the wrapper gets the reflected metadata.
  */
-const FACTS = Symbol.for('nestjs-distributed-lock:facts');
+const METADATA = Symbol.for('nestjs-distributed-lock:facts');
 
 /** Attaches metadata to a factory, and returns the factory. */
 export function withMetadata(given: FactoryMetadata, factory: LockStrategyFactory): LockStrategyFactory {
-  facts.set(factory, given);
-  Reflect.defineMetadata(FACTS, given, factory);
-  return Object.defineProperty(factory, FACTS, { value: given, configurable: true });
+  metadataByFactory.set(factory, given);
+  Reflect.defineMetadata(METADATA, given, factory);
+  return Object.defineProperty(factory, METADATA, { value: given, configurable: true });
 }
 
 /** The metadata of a factory. It is empty for a custom strategy. */
 export function metadataOf(factory: LockStrategyFactory): FactoryMetadata {
   const wrapper = Object(factory) as object;
-  return (facts.get(factory) ??
-    Reflect.get(wrapper, FACTS) ??
-    Reflect.getMetadata(FACTS, wrapper) ??
+  return (metadataByFactory.get(factory) ??
+    Reflect.get(wrapper, METADATA) ??
+    Reflect.getMetadata(METADATA, wrapper) ??
     {}) as FactoryMetadata;
 }
 

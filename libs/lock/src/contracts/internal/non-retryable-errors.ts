@@ -5,13 +5,13 @@
 import type { LockError } from '../lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-const finalRefusals = processGlobal('final-refusals', () => new WeakSet<object>());
+const nonRetryableErrors = processGlobal('final-refusals', () => new WeakSet<object>());
 
 export function asFinalRefusal(error: LockError): LockError {
-  finalRefusals.add(error);
+  nonRetryableErrors.add(error);
   return error;
 }
 
 export function isFinalRefusal(error: unknown): boolean {
-  return finalRefusals.has(error as object);
+  return nonRetryableErrors.has(error as object);
 }

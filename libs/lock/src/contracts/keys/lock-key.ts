@@ -62,7 +62,7 @@ export function resourceOf(key: string): string {
 }
 
 /** What a missing value becomes in a template literal. All calls without it would share one lock. */
-const FORGOTTEN = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
+const MISSING_VALUES = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
 
 /**
  * Finds the first segment that stands for a missing value, such as `undefined`. Two colons in a row are no empty segment, because an IPv6
@@ -72,7 +72,7 @@ export function forgottenSegmentOf(key: string): string | undefined {
   return key
     .replace(/^::|::$/g, '')
     .split(/:+/)
-    .find((segment) => FORGOTTEN.has(segment));
+    .find((segment) => MISSING_VALUES.has(segment));
 }
 
 /**

@@ -375,7 +375,7 @@ const CHECKS: Readonly<Record<keyof LockOptions, Check>> = {
 const CHECK_LIST = Object.entries(CHECKS) as readonly [keyof LockOptions, Check][];
 
 /** What other lock libraries call these options, so that the error about an unknown option can name the right one. */
-const ELSEWHERE = new Map([
+const NAMES_IN_OTHER_LIBRARIES = new Map([
   ['leaseTime', 'holdAtMost'],
   ['lockAtMostFor', 'ttl'],
   ['lockAtLeastFor', 'holdAtLeast'],
@@ -397,7 +397,7 @@ function checkKnown(options: object, where: string, known: OptionList, listed: O
   }
   for (const name of Object.keys(options)) {
     if (Object.hasOwn(known, name)) continue;
-    const here = ELSEWHERE.get(name) ?? '';
+    const here = NAMES_IN_OTHER_LIBRARIES.get(name) ?? '';
     const hint = Object.hasOwn(listed, here)
       ? `It is called "${here}" here.`
       : `The options are ${Object.keys(listed).join(', ')}.`;

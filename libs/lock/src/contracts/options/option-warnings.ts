@@ -43,9 +43,9 @@ export function missingUnits(
   return checked.flatMap((option) => {
     const value = Number(valueOf(options[option], 'number'));
     const isHoursInSeconds = value > 0 && value <= 86_400 && value % 3_600 === 0;
-    const isSlip = isHoursInSeconds || (value % 250 !== 0 && (value < 1_000 || value % 60 === 0));
+    const isSuspicious = isHoursInSeconds || (value % 250 !== 0 && (value < 1_000 || value % 60 === 0));
     const isUsual = USUAL_MILLISECONDS.includes(value) && !/^(holdAt|catchUp)/.test(option);
-    if (!isSlip || isUsual) return [];
+    if (!isSuspicious || isUsual) return [];
     return `${where} has ${option}: ${value}, which means ${value} milliseconds. Write the unit that you mean, such as '${value}s' or '${value}ms'.`;
   });
 }
