@@ -1,9 +1,9 @@
-import { copyFileSync, mkdirSync, readFileSync } from 'node:fs';
-import { dirname, join } from 'node:path';
+import { copyFileSync, mkdirSync, readdirSync, readFileSync } from 'node:fs';
+import { basename, dirname, join } from 'node:path';
 import { publint } from 'publint';
 import { formatMessage } from 'publint/utils';
 import type { Findings } from './findings.js';
-import { ROOT, type PackedLibrary } from './packed-library.js';
+import { ROOT, SUBPATHS, type PackedLibrary } from './packed-library.js';
 import { run } from './program.js';
 
 const SUBJECT = 'the package';
@@ -30,6 +30,7 @@ const NEEDED = [
 /** Checks the package itself: its files, its manifest, and its types under every module resolution. */
 export async function checkLibrary(library: PackedLibrary, findings: Findings): Promise<void> {
   await findings.add(SUBJECT, 'files', () => Promise.resolve(filesOf(library)));
+  await findings.add(SUBJECT, 'entries', () => Promise.resolve(entriesOf(library)));
   await findings.add(SUBJECT, 'publint', () => publintSays(library));
   await findings.add(SUBJECT, 'attw', () => typesAreRight(library));
   await findings.add(SUBJECT, 'npm pkg fix', () => manifestIsAsPublished(library));
@@ -45,6 +46,23 @@ function filesOf({ files, size }: PackedLibrary): string {
   return `${files.length}, ${Math.round(size / 1_000)} kB`;
 }
 
+/** The manifest exports whatever is in `entries`, so each file there needs a reviewed report of its API. */
+function entriesOf({ files }: PackedLibrary): string {
+  const reports = readdirSync(join(ROOT, 'libs/lock/api')).filter((file) => file !== 'index.api.md');
+  const reviewed = reports.flatMap((report) =>
+    ['esm', 'cjs'].flatMap((format) =>
+      ['.js', '.d.ts'].map((ending) => `dist/${format}/entries/${basename(report, '.api.md')}${ending}`),
+    ),
+  );
+  const exported = files.filter((file) => /^dist\/\w+\/entries\//.test(file));
+  const differing = [...new Set(exported).symmetricDifference(new Set(reviewed))];
+  if (differing.length > 0)
+    throw new Error(
+      `These entry points are missing, or have no report in libs/lock/api:\n${differing.join('\n')}`,
+    );
+  return `${reports.length}, each with a report`;
+}
+
 async function publintSays({ tarball }: PackedLibrary): Promise<string> {
   const { messages, pkg } = await publint({ pack: { tarball: bytesOf(tarball) }, strict: true });
   const texts = messages.map((message) => formatMessage(message, pkg, { color: false }) ?? message.code);
@@ -55,7 +73,10 @@ async function publintSays({ tarball }: PackedLibrary): Promise<string> {
 async function typesAreRight({ tarball }: PackedLibrary): Promise<string> {
   // Uses `import`, because one of its dependencies doesn't support `require`.
   const { checkPackage, createPackageFromTarballData } = await import('@arethetypeswrong/core');
-  const analysis = await checkPackage(createPackageFromTarballData(new Uint8Array(bytesOf(tarball))));
+  const analysis = await checkPackage(createPackageFromTarballData(new Uint8Array(bytesOf(tarball))), {
+    // It would skip the entry points behind the pattern `./*`.
+    entrypoints: ['.', './package.json', ...SUBPATHS.map((name) => `./${name}`)],
+  });
   if (analysis.types === false) throw new Error('The package has no types.');
   const { entrypoints, problems } = analysis;
   if (problems.length > 0) throw new Error(problems.map((problem) => JSON.stringify(problem)).join('\n'));

@@ -1,10 +1,15 @@
-import { cpSync, existsSync, mkdtempSync, rmSync } from 'node:fs';
+import { cpSync, existsSync, globSync, mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { join, resolve } from 'node:path';
+import { basename, join, resolve } from 'node:path';
 import { pathToFileURL } from 'node:url';
 import { run } from './program.js';
 
 export const ROOT = resolve(__dirname, '../..');
+
+/** The entry points beside the main one, such as `redis` for `nestjs-distributed-lock/redis`. */
+export const SUBPATHS = globSync('*.ts', { cwd: join(ROOT, 'libs/lock/src/entries'), exclude: ['*.spec.ts'] })
+  .sort()
+  .map((file) => basename(file, '.ts'));
 
 /** The library as it would be published, in a folder outside this repository. */
 export interface PackedLibrary {
