@@ -31,6 +31,7 @@ const NEEDED = [
 export async function checkLibrary(library: PackedLibrary, findings: Findings): Promise<void> {
   await findings.add(SUBJECT, 'files', () => Promise.resolve(filesOf(library)));
   await findings.add(SUBJECT, 'entries', () => Promise.resolve(entriesOf(library)));
+  await findings.add(SUBJECT, 'names of parts', () => Promise.resolve(namesOfParts(library)));
   await findings.add(SUBJECT, 'publint', () => publintSays(library));
   await findings.add(SUBJECT, 'attw', () => typesAreRight(library));
   await findings.add(SUBJECT, 'npm pkg fix', () => manifestIsAsPublished(library));
@@ -61,6 +62,27 @@ function entriesOf({ files }: PackedLibrary): string {
       `These entry points are missing, or have no report in libs/lock/api:\n${differing.join('\n')}`,
     );
   return `${reports.length}, each with a report`;
+}
+
+/** A stack trace shows the name of a part, so that name must lead to most of the part's sources. */
+function namesOfParts({ files }: PackedLibrary): string {
+  const parts = files.filter((file) => /^dist\/\w+\/parts\//.test(file));
+  if (parts.length === 0) throw new Error('The package has no folder `parts`.');
+  const misnamed = parts.filter((part) => {
+    // The number at the end tells apart two parts of one folder.
+    const names = basename(part, '.js').replace(/\d+$/, '').split('+');
+    const code = readFileSync(join(ROOT, 'libs/lock', part), 'utf8');
+    // Each module starts with a comment that has the path of its source.
+    const modules = code.split(/^\/\/ (?=\S+\.ts$)/m).slice(1);
+    const named = modules.filter((text) => {
+      const path = text.slice(0, text.indexOf('\n')).replaceAll('/', '-');
+      return names.some((name) => path.startsWith(name));
+    });
+    return named.join('').length <= modules.join('').length / 2;
+  });
+  if (misnamed.length > 0)
+    throw new Error(`These parts are not named after the folder that they hold:\n${misnamed.join('\n')}`);
+  return `${parts.length} named after their sources`;
 }
 
 async function publintSays({ tarball }: PackedLibrary): Promise<string> {
