@@ -24,9 +24,8 @@ jobs:
       - uses: actions/setup-node@v4
         with: { node-version: 26, cache: npm }
       - run: npm ci
-      - run: npm run tools
       - run: npm run manifest:check
-      - run: npm run format:check
+      - run: npm run format -- --check
       - run: npm run lint
       - run: npm run typecheck
       - run: npm run api:check

@@ -25,5 +25,4 @@ jobs:
       - uses: ./.github/actions/servers
         with: { mariadb: '${{ inputs.mariadb }}' }
       - run: npm ci
-      - run: npm run build
-      - run: npm run test:slow -- --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+      - run: npm test -- --selectProjects guards slow --shard ${{ matrix.shard }}/${{ strategy.job-total }}

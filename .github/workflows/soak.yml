@@ -52,4 +52,4 @@ jobs:
         with: { node-version: 26, cache: npm }
       - uses: ./.github/actions/servers
       - run: npm ci
-      - run: npm run test:${{ matrix.peers }}-peers
+      - run: npm run test:peers -- ${{ matrix.peers }}

@@ -1,8 +1,8 @@
 /**
  * Runs the tests of the peers with other versions than those of the lock file, in a copy of the project.
  *
- *     npm run test:newest-peers [-- ARGUMENTS OF JEST]    what the manual's `npm i` lines bring today
- *     npm run test:older-peers [-- ARGUMENTS OF JEST]     older versions that users still have
+ *     npm run test:peers -- newest [ARGUMENTS OF JEST]    what the manual's `npm i` lines bring today
+ *     npm run test:peers -- older [ARGUMENTS OF JEST]     older versions that users still have
  */
 import { execFileSync, spawnSync } from 'node:child_process';
 import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
@@ -71,6 +71,8 @@ function configOf(folder: string, isOlder: boolean): object {
 
 async function test(folder: string): Promise<number> {
   const [versions, ...given] = process.argv.slice(2);
+  if (versions !== 'newest' && versions !== 'older')
+    throw new Error('Choose the versions: "npm run test:peers -- newest" or "npm run test:peers -- older".');
   const isOlder = versions === 'older';
   await provideAll();
   copyProject(folder);

@@ -57,6 +57,21 @@ describe('a test run', () => {
     expect(tiers.flat().sort()).toEqual(files.filter((file) => file.endsWith('.spec.ts')).sort());
   });
 
+  it.each([
+    ['the quick tier without arguments', [], ['quick']],
+    ['the quick tier with a filter of titles', ['-t', 'a title'], ['quick']],
+    ['the projects that are named', ['--selectProjects', 'quick', 'guards'], ['guard', 'quick']],
+    ['a slow file that is named', [__filename], ['slow']],
+  ])('npm test runs %s', async (_, given, tiers) => {
+    const args = ['test/support/run-jest.mjs', ...given, '--listTests', '--json'];
+    const files = JSON.parse(
+      await run({ file: process.execPath, args, cwd: ROOT, limit: 100_000 }),
+    ) as string[];
+    const found = files.map((file) => /\.(guard|slow)\.spec\.ts$/.exec(file)?.[1] ?? 'quick');
+    expect(new Set(found)).toEqual(new Set(tiers));
+    if (given.includes(__filename)) expect(files).toEqual([__filename]);
+  });
+
   it('lets a late test end before the next one begins', async () => {
     expect((await runSample('late')).stdout).toContain('1 passed, 1 failed');
   });
