@@ -1,3 +1,7 @@
+/**
+ * Maps a handle, such as a `tx` or a manager, to its transaction and savepoint. So a locked method that gets a handle as an argument can
+ * join that transaction, even if no frame of the transaction is around the call.
+ */
 import { isProxy } from 'node:util/types';
 import { attempt, ownValue } from '../utils/provider-proxies.js';
 import { processGlobal } from '../utils/process-global.js';
@@ -12,16 +16,16 @@ export interface HandleTarget {
   readonly savepoint?: Level | undefined;
 }
 
-/** As a base class, it makes a subclass add its private fields to the given object. */
+/** A constructor that returns its argument. As a base class, it makes a subclass add its private fields to the given object. */
 const GivenObject = function (object: object): object {
   return object;
 } as unknown as new (object: object) => object;
 
 /**
- * A **carrier** is a handle with a hidden field that names its transaction.
+ * Stores a handle's transaction in a private field of the handle itself.
  *
- * The field works as a `WeakMap` does, and is as invisible. But a `WeakMap` whose values refer to their keys makes the garbage collector keep
- * them for long, which cost each transaction 15 microseconds.
+ * The field works as a `WeakMap` does, and is as invisible. But if the values of a `WeakMap` refer to their keys, the garbage collector
+ * keeps them for long, which costs each transaction 15 microseconds.
  */
 class Carriers extends GivenObject {
   #carried: HandleTarget | undefined;
@@ -36,10 +40,10 @@ class Carriers extends GivenObject {
   }
 }
 
-/** The handles of transactions. One that was begun by hand or reported by a hook has no frame, so only they show it. */
+/** The handles of all transactions. A manual transaction, or one that an ORM's hook reports, has no frame, so only its handle shows it. */
 export const handleRegistry = processGlobal('carriers', () => Carriers);
 
-/** The level of a query through a handle: its savepoint, unless the running code is further inside. */
+/** The level in which a query through a handle runs: the handle's savepoint, unless the running code is in a savepoint further inside. */
 export function levelOf({ transaction, savepoint }: HandleTarget): Level {
   const { level } = transaction;
   const own =
@@ -47,7 +51,7 @@ export function levelOf({ transaction, savepoint }: HandleTarget): Level {
   return own === undefined || level.isInside(own) || level.enclosing?.isInside(own) === true ? level : own;
 }
 
-/** Runs work in {@link levelOf} a handle, also if it comes from a callback with another async context, such as that of a stream. */
+/** Runs work in the level of a handle ({@link levelOf}), even if the caller has another async context, as the callback of a stream has. */
 export function runInHandleTarget<T>(carried: HandleTarget, work: () => T): T {
   const { transaction } = carried;
   const level = levelOf(carried);
@@ -56,7 +60,10 @@ export function runInHandleTarget<T>(carried: HandleTarget, work: () => T): T {
   return isOutside ? runAt(level.frame, work) : transaction.enter(work, false, level);
 }
 
-/** How running code gets into {@link levelOf} a handle. Undefined if it is there already, or if that transaction is over. */
+/**
+ * Returns a function that runs work in the level of a handle ({@link levelOf}). Undefined if the running code is in that level already, or
+ * if the transaction is over.
+ */
 export function placeIn(carried: HandleTarget): Placement | undefined {
   const { transaction } = carried;
   const level = levelOf(carried);
@@ -74,7 +81,7 @@ export function findHandleTarget(args: readonly unknown[]): HandleTarget | undef
   return undefined;
 }
 
-/** A transaction among the arguments that the library has rolled back, while the application still takes it for open. */
+/** Finds a transaction among the arguments that the library has rolled back, while the application still believes that it is open. */
 export function failedAmong(args: readonly unknown[]): Transaction | undefined {
   return args
     .map((arg) =>
@@ -85,7 +92,10 @@ export function failedAmong(args: readonly unknown[]): Transaction | undefined {
     );
 }
 
-/** A manager of TypeORM that is a provider may be a proxy, which lacks the private field. Its runner leads back to the manager itself. */
+/**
+ * A TypeORM manager that is injected as a provider may be a proxy, and a proxy lacks the private field. The manager's query runner leads
+ * back to the real manager.
+ */
 function carriedBehind(arg: object): HandleTarget | undefined {
   if (!isProxy(arg)) return undefined;
   return attempt(() => {

@@ -1,15 +1,15 @@
 /**
- * Finds the transactions that a transactional call is given inside an argument, such as the context of a request.
+ * Finds the transactions that a transactional call is given inside an argument, as in `addItem({ manager }, id)`.
  *
- * It finds a plain object's `manager`, and properties whose key is a `Symbol`, as in Vendure's `RequestContext`. Inside `outsideLocks()`,
- * such a manager is ignored.
+ * The search covers a plain object's `manager`, and properties whose key is a `Symbol`, as in Vendure's `RequestContext`. Inside
+ * `outsideLocks()`, such a manager is ignored.
  */
 import { isProxy } from 'node:util/types';
 import { leftLocksAt } from '../core/context/outside-locks.js';
 import { findHandleTarget, type HandleTarget } from './handle-registry.js';
 import { levelAround, type Transaction } from './state/transaction.js';
 
-/** The open transactions inside the arguments: per source, the first one. */
+/** The open transactions inside the arguments. For each data source, only the first one counts. */
 export function findNestedHandles(args: readonly unknown[]): readonly HandleTarget[] {
   const found: HandleTarget[] = [];
   for (const arg of args) {
@@ -23,24 +23,24 @@ export function findNestedHandles(args: readonly unknown[]): readonly HandleTarg
   return found;
 }
 
-/** The values of its own symbols, and the `manager` of a plain object. Runs no getter, and no trap of a proxy. */
+/** The values of an argument's own symbol properties, and the `manager` of a plain object. Runs no getter, and no trap of a proxy. */
 function valuesOf(arg: unknown): readonly unknown[] {
   if (typeof arg !== 'object' || arg === null || isProxy(arg)) return [];
   const names: PropertyKey[] = Object.getOwnPropertySymbols(arg);
-  // A repository or a service has a `manager`, too, but is no context.
+  // A repository or a service has a `manager` too, but passing one doesn't mean to pass its transaction. So only plain objects count.
   if (Object.hasOwn(arg, 'manager') && isPlain(arg)) names.push('manager');
   return names.map((name): unknown => Object.getOwnPropertyDescriptor(arg, name)?.value);
 }
 
-/** Each realm has an `Object.prototype` of its own, so this counts the prototypes. */
+/** Counts the prototypes instead of comparing with `Object.prototype`, because each realm, such as a Jest sandbox, has its own. */
 function isPlain(object: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(object);
   return prototype === null || Object.getPrototypeOf(prototype) === null;
 }
 
 /**
- * Whether the running code has left a transaction since its begin, though it still passes the context on. It does so by
- * `outsideLocks()`, or by a call with a transaction of its own, such as the handler of an event.
+ * Whether the running code has left a transaction since its begin, although the code still passes on the object that contains the
+ * transaction. Code leaves by `outsideLocks()`, or by a call with a transaction of its own, such as the handler of an event.
  */
 function wasLeft({ begunAt, link }: Transaction): boolean {
   const around = levelAround(link.source);

@@ -1,3 +1,4 @@
+/** Decides which existing transaction a locked call runs in: one among its arguments, one that an ORM shows, or the one around the call. */
 import type { LockDefaults } from '../contracts/options/lock-options.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/call/holding-call.js';
@@ -36,7 +37,8 @@ export class TransactionCoordinator implements Coordinator {
     isTransactional: (call: CallSpec) => boolean,
     defaults?: LockDefaults,
   ): Promise<T> {
-    // The call would begin a transaction of its own, and store a part of the work that its caller has lost.
+    // The call's argument is a transaction that the library has rolled back, and the caller doesn't know that yet. The call would begin a
+    // transaction of its own, and store one part of the work while the caller's part is lost.
     const failed = call.args && failedAmong(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
     const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
@@ -67,7 +69,8 @@ function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): 
   const { args = [], eventSource, batch } = call;
   const carried = findHandleTarget(args);
   if (carried !== undefined) return [carried];
-  // The sender of an event doesn't wait for its handler, and a batch does the work of several callers.
+  // A transaction inside an argument is not joined by an event's handler, because the sender doesn't wait for the handler. A batch doesn't
+  // join it either, because a batch does the work of several callers.
   if (eventSource !== undefined || batch !== undefined) return [];
   const inside = findNestedHandles(args);
   return inside.length > 0 && isTransactional(call) ? inside : [];
@@ -80,8 +83,8 @@ function enterAll<T>(given: readonly HandleTarget[], start: () => Promise<T>): P
 }
 
 /**
- * Starts a call outside a transaction that its library has begun and left at once, as `typeorm-transactional` does for
- * `NOT_SUPPORTED`. That shows only a microtask after the begin.
+ * For `NOT_SUPPORTED`, `typeorm-transactional` begins a transaction and at once hides it from the method. A locked call there must start
+ * outside that transaction. The library can see the hiding only one microtask after the begin, so the call waits that long.
  */
 function outsideSuspended<T>(start: () => Promise<T>): Promise<T> {
   const frame = currentFrame();

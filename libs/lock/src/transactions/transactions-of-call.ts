@@ -1,3 +1,4 @@
+/** Begins or joins the transactions of one locked call, runs the call's work in them, and explains their failures. */
 import { LockConfigurationError, LockLostError } from '../contracts/lock-error.js';
 import {
   ADD_TRANSACTIONS,
@@ -14,16 +15,19 @@ import type { Level } from './state/level.js';
 import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
 
 /**
- * The transactions of one call. The built-in data layers enter a {@link Transaction} when they begin one. A user's own strategy or
- * `LockTransactions` doesn't, so a **stand-in** without a connection takes its place: it keeps nested locks until the commit, and
- * makes the commit wait for nested calls.
+ * The transactions of one call. A call has one through `transaction: true`, or because its lock is itself a transaction, as with
+ * `typeormLock()`.
+ *
+ * The built-in data layers enter a {@link Transaction} when they begin one. A custom strategy or `LockTransactions` doesn't, so a
+ * **stand-in** takes its place. That is a `Transaction` without a connection, which keeps nested locks until the commit, and makes the
+ * commit wait for nested calls.
  */
 export class TransactionsOfCall implements CallTransactions {
-  /** The first transaction that one of its locks is. */
+  /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
   private ofLock: Transaction | undefined;
-  /** The stand-in for the transactions that its locks are. */
+  /** The one stand-in for all of the call's locks that are transactions of a custom strategy. */
   private standIn: Transaction | undefined;
-  /** The transactions in which its work has run, and its level in each. */
+  /** The transactions in which the call's work has run, each with the call's level there. */
   private readonly levels = new Map<Transaction, Level>();
 
   constructor(
@@ -64,7 +68,7 @@ export class TransactionsOfCall implements CallTransactions {
     return error;
   }
 
-  /** Whether a loss has rolled back all its work for certain. */
+  /** Whether it is certain that all work of the call was rolled back because a lock or the transaction was lost. */
   private get isRolledBack(): boolean {
     const { call } = this;
     const levels = [...this.levels];
@@ -84,14 +88,14 @@ export class TransactionsOfCall implements CallTransactions {
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
     const runToCommit = async (transaction: Transaction): Promise<T> => {
-      // For the transaction that its lock is, `runInLock` has seen to that.
+      // A lost lock must fail the transaction. If the transaction is the call's own lock, `runInLock` has arranged that already.
       if (transaction !== this.ofLock || transaction === this.standIn)
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
       for (const hold of call.holds) hold.transaction = transaction;
       const result = await (running = this.runIn(transaction, () => work(transaction.link)));
       if (transaction.root.call === call) await transaction.settle(options.ttl);
-      // Otherwise the next holder may have read already.
+      // The lock must still be held before the commit. Otherwise the next holder may have read already.
       call.assertHeld();
       if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
       return result;
@@ -107,7 +111,7 @@ export class TransactionsOfCall implements CallTransactions {
       return result;
     } catch (error) {
       await standIn?.end(false);
-      // The transaction may have ended before the method, whose own error wins.
+      // If the lock is lost, the transaction ends while the method still runs. This waits for the method, whose own error wins.
       await running;
       throw error;
     } finally {
@@ -115,7 +119,9 @@ export class TransactionsOfCall implements CallTransactions {
     }
   }
 
-  /** The work runs in a savepoint, unless the call has begun the transaction. */
+  /**
+   * Runs work in the transaction of a lock such as `typeormLock()`. The work gets a savepoint, unless this call has begun the transaction.
+   */
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
     const { call } = this;
     const entered = justEntered();
@@ -124,7 +130,7 @@ export class TransactionsOfCall implements CallTransactions {
       return entered.runCall(() => this.runIn(entered, work));
     }
     const transaction = entered ?? (this.standIn ??= this.newStandIn());
-    // The transaction notices the loss of its own lock, but not that of other locks, or the end of `holdAtMost`.
+    // The transaction notices by itself if its own lock is lost. It must be told if another lock of the call is lost, or `holdAtMost` ends.
     if (this.ofLock === undefined && (call.holds.length > 1 || call.options.holdAtMost !== undefined))
       transaction.onEnd(transaction.dependOn(() => [call.signal]));
     this.ofLock ??= transaction;
@@ -169,9 +175,11 @@ export class TransactionsOfCall implements CallTransactions {
   }
 }
 
-/** Makes its signal on demand, because a lock that is the transaction needs none. */
+/**
+ * The request that `LockTransactions.run` gets. Its signal is created on demand, because a lock that is itself the transaction needs none.
+ */
 class RequestOfCall implements TransactionRequest {
-  /** An own property, so that a copy of the request has it. */
+  /** The getter is defined on each instance, not on the prototype, so that a copy such as `{ ...request }` has the signal too. */
   static readonly #SIGNAL: PropertyDescriptor = {
     enumerable: true,
     configurable: true,
@@ -195,7 +203,10 @@ class RequestOfCall implements TransactionRequest {
   }
 }
 
-/** The tokens to fence with. A lock that is a transaction needs none, and a token of one process means nothing to others. */
+/**
+ * The tokens that the call writes as fences. A lock that is itself a transaction needs no fence. A token that counts in one process only,
+ * as with `memoryLock()`, means nothing to other processes, and is left out too.
+ */
 function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
   const fences: TransactionFence[] = [];
   for (const { granted } of holds) {
@@ -207,7 +218,9 @@ function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
   return fences;
 }
 
-/** The transaction that a built-in data layer has entered just before the running code. */
+/**
+ * The transaction whose frame is directly around the running code. A built-in data layer enters that frame before it runs a call's work.
+ */
 function justEntered(): Transaction | undefined {
   const frame = currentFrame();
   return frame !== undefined && isLevelFrame(frame) && frame.joinsAllQueries ? frame.transaction : undefined;

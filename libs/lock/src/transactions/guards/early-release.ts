@@ -1,4 +1,9 @@
-/** Refuses a write into a transaction that outlasts the writer's lock. The next holder would read before that commit. */
+/**
+ * Rejects a write into a transaction that outlasts the writer's lock.
+ *
+ * The application begins a transaction, and calls a locked method that writes in it. If the transaction can't keep the lock, the lock is
+ * released when the method returns. The next holder would then read before the commit, and miss the write.
+ */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
 import type { Hold } from '../../core/call-tree/hold.js';
@@ -6,13 +11,16 @@ import { isKeptBy } from '../../core/call-tree/reentrancy.js';
 import { levelsAround, type Transaction } from '../state/transaction.js';
 import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
 
-/** Fails the call and the transaction too, because a method that catches the error would go on without that write. */
+/**
+ * The error for such a write. The call and the transaction fail too, because a method that catches the error would go on without the write.
+ */
 export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const { own } = sent;
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
-  // The async context can't tell what came first, because a locked method may begin it in `outsideLocks()`.
+  // Times tell whether the transaction or the lock came first. The async context can't tell, because a locked method may begin the
+  // transaction in `outsideLocks()`.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
-  // The lock ends with its call, or with a younger transaction of the application that keeps it.
+  // A lock ends early if it ends with its call, or with a younger transaction of the application that keeps the lock.
   const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
     const keeper = first.transaction as Transaction | undefined;
     if (keeper?.root !== first.owner) return first.owner === call;
@@ -44,8 +52,11 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
 }
 
 /**
- * Locks with `limit` or `shared` don't count, because they guard no read and write. Nor does a lost lock, which has its own error, or a
- * test double, because a test may give its services a transaction that it rolls back.
+ * Whether a lock is released before the transaction commits, and that matters. It doesn't matter for:
+ *
+ * - a lock with `limit` or `shared`, which doesn't protect a read and the write that depends on it;
+ * - a lost lock, which has its own error;
+ * - a test double, because a test may give its services a transaction that it rolls back.
  */
 function endsBefore({ granted, isLost }: Hold, transaction: Transaction | undefined): boolean {
   const { key, lease, limit, strategy } = granted;

@@ -1,5 +1,5 @@
 /**
- * The isolation levels of transactions with locks.
+ * Checks the isolation levels of transactions with locks.
  *
  * A call's transaction is READ COMMITTED. Under a stricter level, the method could see data from before its lock, or fail with
  * serialization errors.
@@ -10,28 +10,35 @@ import { withCurrentRows } from '../../sql/mysql-family/locking-reads.js';
 import { locksRows, MAY_SELECT, type SqlFamily } from '../../sql/statements.js';
 import type { TransactionSource } from '../state/transaction-source.js';
 
-/** Asks for the isolation level of transactions that name none. */
+/** The query for the database's default isolation level, which a transaction gets if it names none. */
 export const ASK_ISOLATION: Readonly<Record<SqlFamily, string>> = {
   postgres: "SELECT current_setting('default_transaction_isolation') AS isolation",
   mysql: "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')",
 };
 
-/** @param isolation - the name of a level in any client's spelling, or the answer to {@link ASK_ISOLATION} */
+/**
+ * Whether a transaction with this isolation level reads all rows from one snapshot.
+ *
+ * @param isolation - the name of a level in any client's spelling, or the response to {@link ASK_ISOLATION}
+ */
 export function keepsSnapshot(isolation: unknown, family: SqlFamily): boolean {
-  // With SERIALIZABLE, MariaDB and MySQL lock the rows that they read.
+  // With SERIALIZABLE, MariaDB and MySQL lock the rows that they read, so those reads get the newest rows.
   return (family === 'postgres' ? /repeatable|serializable/i : /repeatable/i).test(
     JSON.stringify(isolation) ?? '',
   );
 }
 
-/** Under REPEATABLE READ. On PostgreSQL, a write takes it too. */
+/** Whether a statement makes a REPEATABLE READ transaction take its snapshot. A read does, and on PostgreSQL a write does too. */
 export function takesSnapshot(sql: string, isMysql: boolean): boolean {
   return isMysql
     ? MAY_SELECT.test(sql)
     : !/^\s*(?:BEGIN|START|SET|SHOW|SAVEPOINT|RELEASE|ROLLBACK|LOCK)\b/i.test(sql);
 }
 
-/** For a transaction whose reads the library sees, but can't rewrite. On MySQL and MariaDB, a locking read passes the snapshot. */
+/**
+ * The error for a locked call that would read from a snapshot older than its lock. This is for a transaction whose reads the library sees,
+ * but can't rewrite. On MySQL and MariaDB, a read that already has `FOR UPDATE` or the like gets the newest rows, and is allowed.
+ */
 export function refusalOfOldRead(
   sql: string,
   family: SqlFamily | undefined,
@@ -55,13 +62,15 @@ export function oldSnapshot(label: string, key: string): LockConfigurationError 
 }
 
 /**
- * A savepoint has the level of its transaction. Code that asks for a stricter one relies on it, so it must not run without.
+ * Inside a locked call, `db.transaction('SERIALIZABLE', …)` becomes a savepoint, and a savepoint has the isolation level of its
+ * transaction. Code that requests a stricter level relies on that level, so the code must not run without it.
  *
- * @param wanted - the level of a nested transaction, in any client's spelling
- * @param actual - that of the transaction around it. Undefined counts as READ COMMITTED.
- * @param option - the option of the client that the wanted level comes from. Undefined if the transaction names its level.
- * @param mayBeginAround - whether the call works inside a transaction of TypeORM with the wanted level. On PostgreSQL, the statement of
- * `typeormLock()` takes that transaction's snapshot before it has the lock, so the method's reads would be refused.
+ * @param wanted - the level of the nested transaction, in any client's spelling
+ * @param actual - the level of the transaction around it. Undefined counts as READ COMMITTED.
+ * @param option - the option of the client that the wanted level comes from. Undefined if the nested transaction names its level.
+ * @param mayBeginAround - whether the error may advise to begin a TypeORM transaction with the wanted level around the call. That fails
+ *   with `typeormLock()` on PostgreSQL: its statement takes the transaction's snapshot before it has the lock, so the method's reads would
+ *   reject.
  * @throws {LockConfigurationError} the wanted level is REPEATABLE READ or SERIALIZABLE, and stricter than the actual one.
  */
 export function refuseStricterIsolation(
@@ -93,7 +102,7 @@ function rankOf(isolation: unknown): number {
   return /serializable/i.test(isolation) ? 2 : Number(/repeatable/i.test(isolation));
 }
 
-/** For a call whose reads get `LOCK IN SHARE MODE`. */
+/** Warns that the library adds `LOCK IN SHARE MODE` to a call's reads, because the transaction's snapshot is older than the lock. */
 export function warnOfSnapshot(source: TransactionSource, label: string): void {
   source.warnOnce(
     `${label} takes its lock inside a transaction that has read before, under REPEATABLE READ or stricter. That snapshot ` +

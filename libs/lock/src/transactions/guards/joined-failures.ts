@@ -1,9 +1,9 @@
 /**
  * Finds a rollback that a lock has caused, and that no error would show.
  *
- * Once the application's transaction has a lock, queries on the injected client can join it. Without the lock they would have had
- * their own connection, so their code may catch an error and go on. PostgreSQL then answers the COMMIT with a rollback, and the
- * ORM resolves. So such a commit rejects, if it has lost a write.
+ * Once a transaction of the application has a lock, queries on the injected client can join that transaction. Without the lock, those
+ * queries would have had their own connection, so their code may catch an error and go on. But on PostgreSQL, the failed query has aborted
+ * the transaction. The server turns the COMMIT into a rollback, and the ORM resolves. So such a commit rejects, if it has lost a write.
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -16,26 +16,29 @@ import { effectOf } from '../../sql/statement-effects.js';
 import { damageOf, databaseTextOf } from '../state/failures.js';
 import type { Transaction } from '../state/transaction.js';
 
-/** Limits the memory of a transaction that only reads. */
+/** The most distinct reads that are remembered. This limits the memory of a transaction that only reads. */
 const MAX_READS = 1_000;
 
-/** The first reads are kept whole, up to this many characters, because {@link namesIn} would cost each about 30 microseconds. */
+/**
+ * The first reads are remembered with their whole text, up to this many characters in all. Only later reads are shortened with
+ * {@link namesIn}, because that costs about 30 microseconds per read.
+ */
 const MAX_WHOLE_CHARS = 20_000;
 
 interface Failure {
   readonly error: unknown;
-  /** Undefined for a query of the transaction's own handle. */
+  /** Set if the query has joined from the injected client. Undefined if it was sent through the transaction's own handle. */
   readonly joined?: { readonly label: string; readonly statement: Statement };
 }
 
-/** Of one application's transaction on PostgreSQL. */
+/** Tracks the writes and failed queries of one transaction that the application has begun on PostgreSQL. */
 export class JoinedFailures {
-  /** The writes that were sent, up to two, because the failed query may be one of them. */
+  /** The number of writes that were sent. Counting stops at two: one write may be the failed query, and a second proves a lost write. */
   private writes = 0;
-  /** The reads that have written if they call a function that does: how many were sent, by their text or its names. */
+  /** The reads that call a function, and so may have written. Maps each read's text, or the names in it, to how often it was sent. */
   private readonly doubtfulReads = new Map<string, number>();
   private readChars = 0;
-  /** The last one that may have aborted the transaction. */
+  /** The last failed query that may have aborted the transaction. */
   private failure: Failure | undefined;
   private readonly outerCall = holderAround(currentFrame());
 
@@ -66,13 +69,13 @@ export class JoinedFailures {
     }
   }
 
-  /** Sends a query that has joined from the injected client. Its caller has the connection. */
+  /** Sends a query that has joined from the injected client, and records its failure. The caller already has the connection. */
   async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const { link, firstLabel = 'a locked call' } = this.transaction;
     const call = holderAround(currentFrame());
     const isCounted = typeof statement === 'string' && mayCallAny(statement) && !isWrite(statement);
     const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
-    // After a failure, the transaction can't ask any more.
+    // The list of writing functions is queried before the query is sent, because an aborted transaction can't run a query any more.
     if (hasDoubts && link.source !== undefined)
       link.source.functions ??= await askFunctionsIfAllowed('postgres', async (sql) => link.send?.(sql));
     try {
@@ -88,10 +91,10 @@ export class JoinedFailures {
 
   noteFailure(error: unknown, joined?: Failure['joined']): void {
     const last = this.failure?.error;
-    // The engine of Prisma 6 has the server's code only in its message.
+    // "Current transaction is aborted" only follows from an earlier failure. The engine of Prisma 6 has that code only in its message.
     const isRefusal =
       hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
-    // A client's own error, as for a wrong argument, aborts nothing.
+    // A client's own error, as for a wrong argument, aborts nothing. So it must not replace an earlier error of the server.
     const isHarmless = damageOf(error, 'postgres') === 'unknown' && damageOf(last, 'postgres') === 'level';
     if (error !== last && !isRefusal && !isHarmless) this.failure = { error, joined };
   }

@@ -1,9 +1,9 @@
 /**
- * Keeps a call without a transaction from beginning to write once it knows that it has lost its lock. The next holder may have read
- * and written by then, and a value from before the loss would undo that.
+ * Keeps a call without a transaction from beginning to write once it knows that it has lost its lock. The next holder may have read and
+ * written by then, and a value from before the loss would overwrite that.
  *
- * Only the first write is refused. After a stored debit, a refused credit would leave half of the method's work. A statement that the
- * server has refused doesn't count as the first, nor does a transactional call that was rolled back.
+ * Only the first write rejects. If a debit is stored already, a rejected credit would leave half of the method's work. A statement that the
+ * server has rejected doesn't count as the first write, and neither does a transactional call that was rolled back.
  */
 import { FIRST_WRITE_REFUSED, LockLostError } from '../../contracts/lock-error.js';
 import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
@@ -20,7 +20,8 @@ import { Writes, writesOf } from './write-tracker.js';
 
 export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
-  // A transactional call may have joined a transaction that the application has begun. Its writes then count at that COMMIT.
+  // A transactional call may have joined a transaction that the application has begun. The call's writes are then recorded for that
+  // transaction, and count for the call only at the COMMIT.
   const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
   const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);
@@ -32,7 +33,10 @@ export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise
   });
 }
 
-/** The writes of an own transaction are stored only now. They count even if the COMMIT fails, because its answer may be lost. */
+/**
+ * The COMMIT of a transaction that the application has begun stores all its writes, so the COMMIT may be the call's first write. The writes
+ * count as stored even if the COMMIT fails, because only the response may have been lost.
+ */
 export function commitUnlessFirstWrite<T>(
   sent: Omit<SentStatement, 'statement'>,
   commit: () => Promise<T>,
@@ -47,7 +51,7 @@ export function commitUnlessFirstWrite<T>(
 }
 
 function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
-  // A strategy may keep its locks in the application's database.
+  // A strategy may keep its locks in the application's database. Its statements, such as the release, are no writes of the call.
   if (currentFrame()?.isAskingStore === true) return [];
   return callsAround().filter((call) => !call.isDone && !writesOf(call).isSure(joined));
 }
@@ -60,7 +64,7 @@ function refusalOf(
   const lost = calls.find(
     (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(SURE_WRITE),
   );
-  // A transactional call fails by itself, and is rolled back.
+  // A write in the transaction of a transactional call needs no guard: the lost lock fails that call, and rolls it back.
   if (lost === undefined || (sent.joined !== undefined && lost.options.transaction !== false))
     return undefined;
   const earlier = writesOf(lost).all;

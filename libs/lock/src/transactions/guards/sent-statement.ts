@@ -1,4 +1,7 @@
-/** What the guards learn of a statement: from its client, and from the database if its text doesn't show whether it writes. */
+/**
+ * What the guards know about a statement. Most of it comes from the client. If the statement's text doesn't show whether it writes, as in
+ * `SELECT create_order()`, the database is queried for its functions.
+ */
 import type { Statement } from '../../contracts/data-layer.js';
 import { askFunctionsIfAllowed, mayCall } from '../../sql/functions.js';
 import { namesIn, type SqlFamily } from '../../sql/statements.js';
@@ -6,38 +9,39 @@ import { runAsOwn } from '../state/statement-context.js';
 import type { Transaction } from '../state/transaction.js';
 import { effectOf } from '../../sql/statement-effects.js';
 
-/** Sends a statement of the library as it is, and resolves to an answer that `rowsOf` can read. */
+/** Sends a statement of the library unchanged, and resolves to a response that `rowsOf` can read. */
 export type Ask = (sql: string) => Promise<unknown>;
 
-/** What a client tells the guards of one statement. */
+/** What a client tells the guards about one statement. */
 export interface SentStatement {
   readonly statement: Statement;
   /** Undefined for a database whose SQL the library doesn't know. */
   readonly family: SqlFamily | undefined;
-  /** On the statement's connection, if it has one yet. */
+  /** Sends a query on the same connection as the statement, if the statement has a connection yet. */
   readonly ask?: Ask | undefined;
-  /** The open transaction that the application has begun on that connection. */
+  /** The open transaction that the application has begun on the statement's connection. */
   readonly own?: OwnTransaction | undefined;
-  /** The transaction of a transactional call, if it runs in one. */
+  /** The transaction of a transactional call, if the statement runs in one. */
   readonly joined?: Transaction | undefined;
-  /** Whether it comes from the client of a data layer, or from a copy of that. It gets `LayerSource.client`. */
+  /** Whether the statement comes from the client of a data layer, or from a copy of that client. The argument is `LayerSource.client`. */
   isOf?(client: object): boolean;
 }
 
+/** What the guards know about a transaction that the application has begun. */
 export interface OwnTransaction {
-  /** By `performance.now()`, if that is before the begin of its {@link transaction}. */
+  /** When the database transaction began, by `performance.now()`. Set if that is before its {@link transaction} object was created. */
   readonly begunAt?: number;
-  /** Undefined while it can keep no lock. */
+  /** The library's object for the transaction. Undefined while the transaction can't keep a lock. */
   readonly transaction?: Transaction | undefined;
-  /** Whether another library reports it too, as a transaction of its own. */
+  /** Whether another library, such as nestjs-cls, has begun this transaction on the client, and reports it as its own, too. */
   readonly isClaimed?: boolean;
-  /** How a locked method gets into it, in the words of its client. */
+  /** The advice on how to get a locked method into this transaction, in the words of its client. */
   readonly cure: string;
-  /** Why it must not be committed, also without a {@link transaction}. */
+  /** If set, the COMMIT rejects with this error. This works even without a {@link transaction} object. */
   deferredError?: Error | undefined;
 }
 
-/** A guard's answer. It is a promise only if the database must be asked. */
+/** A guard's result: the error if the statement must not be sent. It is a promise only if the guard has to query the database. */
 export type Refusal = Error | Promise<Error | undefined> | undefined;
 
 export function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Promise<T> {
@@ -45,9 +49,13 @@ export function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Prom
   return Promise.resolve(refusal).then((error) => (error === undefined ? send() : Promise.reject(error)));
 }
 
+/** What {@link writeOf} returns for a statement that writes for certain, such as an UPDATE. */
 export const SURE_WRITE = '';
 
-/** {@link SURE_WRITE}, or the names in a statement that writes only if one of them is such a function. Undefined if it doesn't write. */
+/**
+ * Tells whether a statement writes. Returns {@link CERTAIN_WRITE} if it does, and undefined if it doesn't. A statement such as
+ * `SELECT create_order()` writes only if it calls a function that writes. For such a statement, this returns the names in its text.
+ */
 export function writeOf({
   statement,
   family,
@@ -57,7 +65,10 @@ export function writeOf({
   return effect === 'maybe' && family !== undefined ? namesIn(statement as string, family) : undefined;
 }
 
-/** Resolves to a test for the answers of {@link writeOf}. If the database doesn't list its functions, each may write. */
+/**
+ * Queries the database for its writing functions. Resolves to a function that tells whether a result of {@link writeOf} is a write. If the
+ * database doesn't list its functions, every function counts as writing.
+ */
 export async function askWhichWrite({
   family,
   ask,

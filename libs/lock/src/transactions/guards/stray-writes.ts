@@ -1,7 +1,8 @@
 /**
- * Refuses a **stray write**: one that a transactional call sends through its own client, but outside its transaction. It comes from a
- * fork, or from the client itself where only a `tx` joins. A write through a second client is often meant to outlive a rollback, as
- * that of a log. So it is left alone.
+ * Rejects a **stray write**: one that a transactional call sends through its own client, but outside its transaction, so that a rollback
+ * would not undo it. Such a write comes from a fork of the client, or from the client itself where only a `tx` joins the transaction.
+ *
+ * A write through a second client is allowed, because it is often meant to outlive a rollback, as the write of a log is.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame } from '../../core/call-tree/frames.js';
@@ -9,7 +10,10 @@ import { levelAround, levelsAround, type LevelFrame } from '../state/transaction
 import { effectOf } from '../../sql/statement-effects.js';
 import type { SentStatement } from './sent-statement.js';
 
-/** Fails the call too, because a listener or logger may swallow the error. The call would then succeed without that row. */
+/**
+ * The error for a stray write. The call fails too, because a listener or logger may swallow the error, and the call would then succeed
+ * without that row.
+ */
 export function refusalOfStrayWrite(sent: SentStatement): Error | undefined {
   if (sent.isOf === undefined || currentFrame()?.isAskingStore === true) return undefined;
   const mustJoin = (level: LevelFrame): boolean => {

@@ -1,4 +1,4 @@
-/** Refuses a locked call in a transaction that can't keep its lock. The lock would end before the commit. */
+/** Rejects a locked call inside a transaction whose commit the library can't see. The lock would be released before that commit. */
 import type { LockDefaults } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
@@ -6,7 +6,10 @@ import { callsAround } from '../../core/call/holding-call.js';
 import type { CallSpec } from '../../core/call/call-spec.js';
 import { levelAround } from '../state/transaction.js';
 
-/** For a call in or with a transaction that the library has not found. Undefined if it needs no lock of its own until the commit. */
+/**
+ * The error for a call that runs in an untracked transaction, or gets one as an argument. Undefined if the call needs no lock of its own
+ * until the commit, for example because its lock is shared, or an outer call holds all its keys.
+ */
 export function refusalInUnseen(
   { keys, label, options }: CallSpec,
   defaults?: LockDefaults,

@@ -1,4 +1,7 @@
-/** What a call or an own transaction may have stored, by the answers of `writeOf`. A write counts unless it is undone for certain. */
+/**
+ * Records what a call, or a transaction that the application has begun, may have stored. `lost-lock.ts` needs that to recognize a call's
+ * first write. Each write is kept as a result of `writeOf`, and counts unless it is undone for certain.
+ */
 import { processGlobal } from '../../utils/process-global.js';
 import { statementsOf } from '../../sql/statements.js';
 import { isRefusalOfServer } from '../state/failures.js';
@@ -7,9 +10,9 @@ import { SURE_WRITE, type SentStatement } from './sent-statement.js';
 
 export class Writes {
   private readonly kept = new Set<string>();
-  /** The statements without an answer yet. */
+  /** The writes that were sent, and have no response yet. */
   private running: Map<SentStatement, string> | undefined;
-  /** Those in the transactions of transactional calls, which may still be rolled back. */
+  /** The writes in the transactions of transactional calls, which may still be rolled back. */
   private joined: Map<Transaction, Set<string>> | undefined;
 
   get all(): readonly string[] {
@@ -18,7 +21,7 @@ export class Writes {
     return [...this.kept, ...(this.running?.values() ?? []), ...joined];
   }
 
-  /** Whether a further write in that transaction, or outside all, needs no record. */
+  /** Whether a certain write is already stored, or recorded for the given transaction. A further write then needs no record. */
   isSure(joined: Transaction | undefined): boolean {
     return (
       this.kept.has(SURE_WRITE) ||
@@ -36,7 +39,7 @@ export class Writes {
     joined.getOrInsertComputed(transaction, () => new Set<string>()).add(write);
   }
 
-  /** Sends a write, which counts for each owner unless the server refuses it. */
+  /** Sends a write, and records it in each of the trackers, unless the server rejects the whole write. */
   static async sendFor<T>(
     owners: readonly Writes[],
     write: string,
@@ -67,7 +70,7 @@ export class Writes {
   }
 }
 
-/** A procedure, or a text of several statements, may have stored a part before its error. */
+/** Whether a failed statement has stored nothing. A procedure, or a text of several statements, may have stored a part before its error. */
 function isAtomic({ statement, family }: SentStatement): boolean {
   if (typeof statement !== 'string') return true;
   const parts = family === undefined ? [] : statementsOf(statement, family);

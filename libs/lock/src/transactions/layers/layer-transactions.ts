@@ -1,3 +1,4 @@
+/** The option `transactions` of `LockModule` for data layers: the public factory, and the class that picks the layer of each call. */
 import type { DataLayer } from '../../contracts/data-layer.js';
 import { checkKnownOptions } from '../../contracts/options/known-options.js';
 import { checkDuration } from '../../contracts/options/lock-options.js';
@@ -88,8 +89,9 @@ export class LayerTransactions extends LockTransactions {
   private readonly layers = new Map<string | undefined, FencedLayer>();
 
   /**
-   * @param find - throws if the application has no such data source
-   * @param lookUp - throws likewise, but patches nothing. A layer of the application's own has none, because it may work later.
+   * @param find - returns the source of a data source, and throws if the application has no such data source
+   * @param lookUp - throws as `find` does, but patches nothing. It is absent for a custom layer, whose data source may be missing at
+   *   startup and work later.
    */
   constructor(
     private readonly user: DatabaseUser,
@@ -99,10 +101,10 @@ export class LayerTransactions extends LockTransactions {
   ) {
     super();
     try {
-      // From now on its queries are routed, also in a transaction that a locked call joins later.
+      // Creating the default layer at once routes its queries from the start, also in a transaction that a locked call joins later.
       this.layerOf(undefined);
     } catch {
-      // A call that wants a transaction there fails with the reason. The others don't need this data source.
+      // The default data source is missing. A call that wants a transaction there fails with the reason. Other calls don't need it.
     }
   }
 

@@ -1,4 +1,7 @@
-/** An ORM or client without a data layer. The library changes none of its queries, but learns when a transaction begins and ends. */
+/**
+ * Observes an ORM or client that has no data layer. The library changes none of its queries, but learns when a transaction begins and ends,
+ * so that a lock inside the transaction lasts until the commit.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../utils/process-global.js';
 import { valuesOf } from '../../core/features/events/listener-delay.js';
@@ -12,11 +15,11 @@ import { Transaction } from '../state/transaction.js';
 import { ormsWithLayer } from './layer-observer.js';
 import type { WatchedTransaction } from './observed-transaction.js';
 
-/** What an ORM knows of its transactions, beyond their callbacks. */
+/** How to find an ORM's transaction other than by a callback around the running code. */
 export interface OrmContext {
   /**
-   * The outermost transaction that the ORM shows the running code, or one among the arguments of a locked method.
-   * `unseen`: there is one, but its end would not be reported.
+   * The outermost transaction that the ORM shows the running code, or a transaction among the arguments of a locked method. `unseen` means
+   * that there is a transaction, but the library would not learn of its end.
    */
   current(args: readonly unknown[]): WatchedTransaction | 'unseen' | undefined;
   leave?<T>(work: () => T): T;
@@ -29,10 +32,13 @@ interface Callback {
 
 const watched = processGlobal('watched-orms', () => new WeakMap<object, object>());
 
-/** The transactions whose callbacks are around the running code, the outermost first. They get a frame only with their first lock. */
+/**
+ * The transactions whose callbacks are around the running code, the outermost first. Such a transaction gets a frame only with its first
+ * lock.
+ */
 const callbacks = processGlobal('callbacks', () => new AsyncLocalStorage<readonly Callback[] | undefined>());
 
-/** Keeps the locks that are taken inside an ORM's transaction until that ends. */
+/** Keeps the locks that are taken inside an ORM's transaction until that transaction ends. */
 export class WatchedOrm implements AmbientContext {
   private readonly source = new TransactionSource();
   private readonly context: OrmContext;
@@ -45,15 +51,15 @@ export class WatchedOrm implements AmbientContext {
   }
 
   /**
-   * @param identity - by which its data layer is found, if it has one or gets one later
-   * @param listen - adds the hooks. It is called once per ORM.
+   * @param identity - the object by which the ORM's data layer is found, if the ORM has one or gets one later
+   * @param listen - adds the hooks to the ORM. It is called once per ORM.
    */
   static watch(identity: object, listen: (watcher: WatchedOrm) => OrmContext): void {
     if (watched.has(identity) || ormsWithLayer.has(identity)) return;
     watched.set(identity, addContext(new WatchedOrm(identity, listen)));
   }
 
-  /** Then that layer sees its transactions. */
+  /** Whether the ORM has got a data layer meanwhile. If so, that layer sees the transactions, and this class steps aside. */
   get hasLayer(): boolean {
     return ormsWithLayer.has(this.identity);
   }
@@ -70,8 +76,9 @@ export class WatchedOrm implements AmbientContext {
   }
 
   /**
-   * In each transaction around the running code, because any of them may get the call's writes, or end last. But the handler of an event
-   * leaves its sender's callbacks, and is in a transaction only if the event has that.
+   * Returns a function that runs a locked call inside all transactions around the running code, because any of them may get the call's
+   * writes, or end last. The handler of an event is different: it leaves its sender's transactions, and is in a transaction only if the
+   * event contains that transaction.
    */
   place(args: readonly unknown[], call?: PlacedCall): Placement | undefined {
     if (this.hasLayer) return undefined;
@@ -113,8 +120,9 @@ export class WatchedOrm implements AmbientContext {
 export const begunByHand = processGlobal('begun-by-hand', () => new WeakMap<object, WatchedTransaction>());
 
 /**
- * For a library that is about to begin a transaction on a watched client, and reports that itself. If the returned function is called in
- * the client's callback, or with a `tx` that was begun by hand, the transaction is left to that library.
+ * A library such as nestjs-cls begins its transactions on an observed client, so both would report the same transaction. Call this just
+ * before that library begins one. Then call the returned function inside the client's callback, or with the `tx` of a manual transaction.
+ * The client's observer then leaves the transaction to that library.
  */
 export function claimNextTransaction(): (tx: unknown) => WatchedTransaction | undefined {
   const before = callbacks.getStore();

@@ -1,3 +1,4 @@
+/** One transaction of a client without a data layer. The library only follows its statements, and passes them to the guards. */
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
@@ -21,54 +22,57 @@ import { endOf, textOf } from '../query-gate.js';
 import { RawLevels } from '../state/raw-savepoints.js';
 import type { Transaction } from '../state/transaction.js';
 
-/** What a client without a data layer tells of one of its transactions. */
+/** What a client without a data layer tells the library about one of its transactions. */
 export interface Begun {
   readonly family: SqlFamily | undefined;
-  /** As its options name it. */
+  /** The isolation level, if the transaction's options name one. */
   readonly isolation?: unknown;
   readonly ask: Ask;
-  /** Whether each of its reads comes to `send` or `noteRead`. Otherwise it counts as having read. */
+  /** Whether each read of the transaction comes to `send` or `noteRead`. If not, the library assumes that the transaction has read. */
   readonly showsReads?: boolean;
 }
 
 export interface WatchedSent extends SentStatement {
-  /** The transaction that the statement's connection has or had. */
+  /** The transaction that the statement's connection is in, or was last in. */
   readonly own?: WatchedTransaction | undefined;
 }
 
-/** For the lowest method of a client. The library's own questions don't count for the transaction. */
+/** Call this from the lowest sending method of a client. The library's own queries don't count as statements of the transaction. */
 export function sendWatched<T>(sent: WatchedSent, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
   if (own?.isOpen === true && ownFrame() === undefined) return own.send(sent, send);
   return sendGuarded(own === undefined ? sent : { ...sent, own: undefined }, send);
 }
 
-/** A transaction of the application that passes no gate. Its statements show what the database has made of it. */
+/**
+ * A transaction that the application has begun, and whose queries pass no gate. The library infers from its statements and their errors
+ * whether the database has committed it.
+ */
 export class WatchedTransaction implements OwnTransaction {
   readonly begunAt = performance.now();
   readonly cure =
     'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction, ' +
     'and give a listener that transaction in its event. During a flush of MikroORM, use em.fork().';
-  /** Set once a locked call or `afterCommit()` has begun in it. */
+  /** Set once a locked call or `afterCommit()` has begun inside the transaction. */
   transaction: Transaction | undefined;
   readonly family: SqlFamily | undefined;
   isolation: unknown;
-  /** Whether another library has begun it, and gives its code a frame. */
+  /** Whether another library, such as nestjs-cls, has begun the transaction, and gives its code a frame. */
   isClaimed = false;
   hasEnded = false;
-  /** Whether its COMMIT or ROLLBACK was answered. Its connection may serve other code from then on. */
+  /** Whether the COMMIT or ROLLBACK has got its response. From then on, the connection may serve other code. */
   isAnswered = false;
-  /** Why it must not be committed. */
+  /** If set, the transaction is rolled back instead of committed, and its COMMIT rejects with this error. */
   deferredError: Error | undefined;
   isCommitted = false;
   readonly rawLevels = new RawLevels();
-  /** Whether it stores nothing or only a part, though its client may report a commit. */
+  /** Whether the database has rolled back all or a part of the transaction, although the client may report a commit. */
   private isRolledBack = false;
   private hasFailedQuery = false;
   private mayHaveRead: boolean;
   private defaultIsolation: Promise<unknown> | undefined;
   private nested = 0;
-  /** The keys that it has got after its snapshot. */
+  /** The keys that the transaction has locked after it took its snapshot. */
   private lateKeys: Set<string> | undefined;
 
   constructor(private readonly begun: Begun) {
@@ -104,7 +108,8 @@ export class WatchedTransaction implements OwnTransaction {
 
   private async sendEnd<T>(isCommit: boolean, ask: Ask, send: () => Promise<T>): Promise<T> {
     try {
-      // After a failed COMMIT, the client may give its connection back without a rollback.
+      // If the COMMIT must not be sent, the library sends the ROLLBACK itself. After a failed COMMIT, the client may return the connection
+      // to its pool without one.
       if (isCommit)
         await this.beforeCommit(ask).catch(async (refusal: Error) => {
           this.deferredError = refusal;
@@ -121,9 +126,10 @@ export class WatchedTransaction implements OwnTransaction {
   }
 
   /**
-   * Rejects if it must be rolled back. If a lock is lost, the next holder may have read already.
+   * Rejects if the transaction must be rolled back, for example because a lock is lost, and the next holder may have read already.
    *
-   * After a failed query, PostgreSQL may answer the COMMIT with a rollback, and most clients resolve. `afterCommit()` must know that.
+   * After a failed query, PostgreSQL may turn the COMMIT into a rollback, and most clients still resolve. `afterCommit()` must know that,
+   * so this tests the transaction with a query.
    */
   async beforeCommit(ask = this.begun.ask): Promise<void> {
     const { family } = this;
@@ -137,7 +143,9 @@ export class WatchedTransaction implements OwnTransaction {
     );
   }
 
-  /** @throws {LockConfigurationError} a locked call would get rows from before its lock. It then fails, even if it catches that. */
+  /**
+   * @throws {LockConfigurationError} a locked call would get rows from before its lock. The call then fails, even if it catches the error.
+   */
   noteRead(sql: string): void {
     const refusal = this.lateKeys && refusalOfOldRead(sql, this.family, this.lateKeys);
     if (refusal !== undefined) throw (this.deferredError ??= refusal);
@@ -148,7 +156,7 @@ export class WatchedTransaction implements OwnTransaction {
     this.rawLevels.note(sql, this.family ?? 'postgres');
   }
 
-  /** Runs a nested transaction whose savepoint the client sends past {@link send}. */
+  /** Runs a nested transaction whose savepoint statements don't come to {@link send}, and records those statements as if they had. */
   nest(run: () => unknown): unknown {
     const name = `nested_${(this.nested += 1)}`;
     const result = run();
@@ -159,33 +167,44 @@ export class WatchedTransaction implements OwnTransaction {
       .finally(() => this.noteSavepoint(`RELEASE ${name}`));
   }
 
-  /** @throws {LockConfigurationError} the lock comes after its snapshot, and its reads can't be told. */
+  /**
+   * @throws {LockConfigurationError} the lock is newer than the transaction's snapshot, and the library can't see the reads to check each.
+   */
   async noteNewLock(label: string, key: string): Promise<void> {
-    // The question fails if the transaction is ending or broken. It then takes no work of the call.
+    // The query for the isolation level fails if the transaction is ending or broken. The call can't read in it then, so all is well.
     if (!(await this.hasSnapshot().catch(() => false))) return;
     if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
-    // If the transaction's code doesn't await this call, the call runs after that transaction.
+    // If the transaction's code doesn't await this call, the transaction ends soon, and the call can safely run after it.
     else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshot(label, key);
   }
 
-  /** Whether it may read from a snapshot that it has taken already. With SERIALIZABLE, the database fails one of two conflicting ones. */
+  /**
+   * Whether the transaction may have taken a snapshot already. SERIALIZABLE doesn't count, because there the database fails one of two
+   * conflicting transactions.
+   */
   private async hasSnapshot(): Promise<boolean> {
     const { family, begun } = this;
     if (!this.mayHaveRead) return false;
-    // Only MySQL and MariaDB have REPEATABLE READ by default.
+    // If the transaction names no level, only MySQL and MariaDB are queried, because only they have REPEATABLE READ by default.
     const mustAsk = !this.isolation && family === 'mysql';
     if (mustAsk) this.defaultIsolation ??= runAsOwn(() => begun.ask(ASK_ISOLATION.mysql)).then(rowsOf);
     return keepsSnapshot(mustAsk ? await this.defaultIsolation : this.isolation, 'mysql');
   }
 
-  /** Resolves when its locks are released. A hook that throws after the COMMIT makes its client report a failure. */
+  /**
+   * Ends the transaction, and resolves when its locks are released. A COMMIT that was seen to succeed counts even if `hasSucceeded` is
+   * false, because a client also reports a failure when a hook throws after the COMMIT.
+   */
   end(hasSucceeded: boolean): Promise<void> | undefined {
     this.hasEnded = true;
     this.isCommitted = (this.isCommitted || hasSucceeded) && !this.isRolledBack;
     return this.transaction?.end(this.isCommitted);
   }
 
-  /** Settles when its locks are released, so that its caller finds them free. */
+  /**
+   * Ends the transaction when the client's promise settles. The result settles only after the locks are released, so that the caller finds
+   * them free.
+   */
   endWith<T>(outcome: PromiseLike<T>): Promise<T> {
     return Promise.resolve(outcome).then(
       (answer) => this.end(true)?.then(() => answer) ?? answer,

@@ -1,11 +1,13 @@
 /**
- * Cancels the running query of a transaction that has failed. Its rollback would wait for that query, and the next holder for its fence.
+ * Cancels the running query of a transaction that has failed. The rollback would wait for that query, and the next holder would wait for
+ * the transaction's fence.
  *
- * The cancelling statement needs a connection of the application's pool, and can't be taken back while it waits for one. By then the
- * query may have ended, and another request may have its session. So there are two steps:
+ * The cancelling statement needs a connection of the application's pool, and can't be taken back while it waits for one. By then the query
+ * may have ended, and the statement would hit another request that has the same session. So there are two steps:
  *
- * 1. A harmless question for the database's clock waits for the pool. If the query ends meanwhile, its connection is free without a cancelling.
- * 2. The statement is sent with a deadline by that clock. The transaction keeps its connection until the answer or that deadline.
+ * 1. A harmless query for the database's clock waits for the pool. If the running query ends meanwhile, nothing needs to be cancelled.
+ * 2. The cancelling statement is sent with a deadline by that clock. The transaction keeps its connection until the response or the
+ *    deadline.
  */
 import { setTimeout as pause } from 'node:timers/promises';
 import { withTimeout } from '../../utils/with-timeout.js';
@@ -14,13 +16,16 @@ import { rowsOf } from '../../sql/rows.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
 import { LAST_QUERY_LIMIT_MS, type Transaction } from '../state/transaction.js';
 
-/** The time that the statement gets to reach the server. If a busy pool makes it miss one, it is sent again with the next. */
+/**
+ * The time that each attempt of the cancelling statement gets to reach the server. If a busy pool makes an attempt miss its deadline, the
+ * statement is sent again with the next, longer time.
+ */
 const DEADLINES_MS = [1_000, 4_000, 16_000];
 
 /**
- * Resolves when the query has ended, and no statement can hit its connection's next user.
+ * Resolves when the running query has ended, and no cancelling statement can hit the connection's next user any more.
  *
- * @param fenceRow - names the transaction's session
+ * @param fenceRow - the response to the transaction's fence, which names the transaction's session
  */
 export async function cancelRunningQuery(
   transaction: Transaction,

@@ -1,4 +1,8 @@
-/** A READ ONLY can't be set back, but ends with the RELEASE of its savepoint. postgres.js never releases one, so a scope gets a second. */
+/**
+ * Inside a locked call on PostgreSQL, a nested transaction may send `SET TRANSACTION READ ONLY`. That mode can't be set back, and ends only
+ * with the RELEASE of its savepoint. postgres.js never releases a savepoint, so the rest of the method would stay read-only. The library
+ * therefore begins a second savepoint before such a statement, and releases it when the nested transaction ends.
+ */
 import { localSettingsOf, MODES } from '../../sql/postgres/local-settings.js';
 import type { Level } from '../state/level.js';
 
@@ -8,7 +12,7 @@ const SAVEPOINT = 'SAVEPOINT lock_modes';
 
 const withModes = new WeakSet<Level>();
 
-/** Runs before each statement on PostgreSQL, which has the connection. */
+/** Call this before each statement on PostgreSQL, when it has the connection. Begins the second savepoint if the statement sets a mode. */
 export function confineModes(sql: string, newest: Level, send: Send): Promise<unknown> | undefined {
   if (!newest.ownsSettings || withModes.has(newest) || !localSettingsOf(sql, []).includes(MODES))
     return undefined;

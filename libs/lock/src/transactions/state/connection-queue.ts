@@ -1,6 +1,8 @@
 /**
- * The order of the statements on a transaction's one connection. Read `enter`, `leave` and `admitNext` for the usual way, then
- * `tryInterleave` and `interleaveDelayOf` for guests, and then `noteQuery`.
+ * Orders the statements on a transaction's one connection, so that the rollback of a savepoint doesn't undo the work of parallel code.
+ *
+ * Read `enter`, `leave` and `admitNext` for the usual case. Then read `tryInterleave` and `interleaveDelayOf` for interleaved work, and
+ * then `noteQuery`.
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { isSavepointStatement, locksRows, type SqlFamily } from '../../sql/statements.js';
@@ -14,32 +16,35 @@ import {
 } from './interleave-delays.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait } from '../../core/call-tree/wait-graph.js';
 
-/** What code wants the connection for. */
+/** A request to use the connection of a transaction. */
 export interface ConnectionRequest {
   /**
-   * `lock` takes a lock or writes a fence. `undo` and `first` come before all others, whichever level has the connection. `first`
-   * doesn't count as work of the application.
+   * What the connection is needed for. `lock` takes a lock or writes a fence. `undo` (a rollback) and `first` (such as a renewal) go ahead
+   * of all other requests, whichever level has the connection. `first` doesn't count as work of the application.
    */
   readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'manual begin' | 'release' | 'undo' | 'first';
   readonly level: Level;
   readonly frame: Frame | undefined;
-  /** Only of a read or write. */
+  /** Set only for a read or write. */
   readonly statement?: Statement;
-  /** Whether it is a query without a lock. */
+  /** Whether this is a query with no lock involved, which should behave as it does without the library. */
   readonly isPlain?: boolean;
-  /** Whether it may run beside others of its kind and level, because the client orders them. */
+  /** Whether the query may be sent while other such queries of its level run, because the database client puts them in order itself. */
   readonly sharesSlot?: boolean;
-  /** Whether it is a read that may call a function which writes. */
+  /** Whether this is a read that may call a function which writes, as in `SELECT create_order()`. */
   mayWrite?: boolean;
 }
 
-/** A request while it has the connection. Queries inside it, such as those of a subscriber, don't wait for it. */
+/**
+ * A request while it has the connection. The request may cause further queries, as when a TypeORM subscriber sends one. Those queries run
+ * inside the slot, and don't wait for its end.
+ */
 export class Slot implements TreeNode {
   readonly kind = 'step';
   isOver = false;
-  /** Whether it was let in for the rollback that follows: see {@link ConnectionQueue.flush}. */
+  /** Whether the query was admitted early, to run before a rollback: see {@link ConnectionQueue.flush}. */
   isFlushed = false;
-  /** Ends a stream, which keeps the connection until it is read. */
+  /** Set if the request is a stream, which keeps the connection until it is read. Closes the stream. */
   stop: (() => void) | undefined;
 
   constructor(
@@ -48,7 +53,7 @@ export class Slot implements TreeNode {
   ) {}
 }
 
-/** Not by its class, which differs between copies of this package. */
+/** Doesn't use `instanceof`, because a process may load two copies of this package, each with its own class. */
 export function isSlot(node: TreeNode): node is Slot {
   return 'isFlushed' in node;
 }
@@ -59,12 +64,13 @@ interface QueuedRequest extends Wait {
 }
 
 /**
- * Decides which request uses the connection of a transaction: one at a time, and those of the newest savepoint only, because its
- * rollback undoes all that ran since its begin. A request runs beside another only if it has `sharesSlot`, is inside a {@link Slot}, or
- * is let in by {@link flush}.
+ * Decides which request uses the connection of a transaction. Requests run one at a time, and only those of the newest savepoint run,
+ * because the savepoint's rollback undoes all that was sent since its begin. A request runs beside another only if it has `sharesSlot`,
+ * comes from inside a {@link Slot}, or is admitted by {@link flush}.
  *
- * But that savepoint may be waiting for another request, such as the query of a DataLoader. So when it stays idle, another
- * request enters it as a **guest**. The more a rollback would harm the guest, the longer the guest waits first.
+ * But the savepoint's code may be waiting for a request of other code, such as the batched query of a DataLoader. That would be a deadlock.
+ * So when the savepoint stays idle, the other request runs inside it, as **interleaved work**. The more a rollback of the savepoint would
+ * harm that request, the longer the request waits first.
  */
 export class ConnectionQueue {
   readonly root = new Level();
@@ -72,14 +78,15 @@ export class ConnectionQueue {
   top = this.root;
   /** The requests that have the connection. Not a `Set`, which would cost each query a microsecond. */
   readonly running: Slot[] = [];
-  /** Made for the first request that has to wait. */
+  /** The waiting requests, by the level that each needs. The map is created when the first request has to wait. */
   private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
-   * Reads beside a savepoint that their call has begun by hand. They may belong to it, or to a method whose listener has begun it.
-   * So its rollback fails the transaction only if a write to its tables follows.
+   * A call has a manual savepoint open, and reads a table that the savepoint has changed, without using the savepoint's handle. The read
+   * may be part of the savepoint's work. Or an event listener has begun the savepoint, and the method knows nothing of it. The library
+   * can't tell, so the savepoint's rollback fails the transaction only if a write to those tables follows.
    */
   private doubtfulReads: readonly (readonly [reader: Level, savepoint: Level])[] = [];
-  /** Whether a level `wasDelayed`. */
+  /** Whether the code of any level has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
   hasDelayed = false;
   private idleSince = 0;
   private timer: NodeJS.Timeout | undefined;
@@ -87,7 +94,7 @@ export class ConnectionQueue {
   /**
    * @param onChange - called when a request has ended
    * @param onStuck - called when savepoints wait for each other's end
-   * @param onSecondManual - called when a manual savepoint has waited in vain for the end of another, and enters it
+   * @param onSecondManual - called when a manual savepoint has timed out waiting for the end of another, and begins inside the other
    */
   constructor(
     private readonly onChange: () => void,
@@ -107,14 +114,14 @@ export class ConnectionQueue {
     return this.hasWaiter(({ purpose }) => purpose !== 'first');
   }
 
-  /** Whether code in a level has the connection, or waits for it. */
+  /** Whether code in this level, or in a savepoint inside it, has the connection or waits for it. */
   hasWorkIn(outer: Level): boolean {
     const isInside = ({ purpose, level }: ConnectionRequest): boolean =>
       purpose !== 'first' && level.isInside(outer);
     return this.running.some(({ request }) => isInside(request)) || this.hasWaiter(isInside);
   }
 
-  /** Whether a manual savepoint waits for the end of another. */
+  /** Whether a manual savepoint waits for the end of another manual savepoint. */
   get hasSecondManual(): boolean {
     return this.hasWaiter((request) => this.isSecondManual(request));
   }
@@ -138,7 +145,7 @@ export class ConnectionQueue {
     return levels;
   }
 
-  /** The slot must end with {@link leave}. Resolves to undefined after {@link dismiss}. */
+  /** Waits for the connection. The caller must pass the slot to {@link leave}. Resolves to undefined if {@link dismiss} is called first. */
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
       ? this.isInsideSlot(request) || this.mayRunBeside(request)
@@ -166,14 +173,14 @@ export class ConnectionQueue {
     if (this.running.at(-1) === slot) this.running.pop();
     else this.running.splice(this.running.indexOf(slot), 1);
     const now = noteProgress(slot.around, -1);
-    // Guests don't count, or a loop of reads would keep a write out for ever.
+    // An interleaved query doesn't reset the savepoint's idle time. Otherwise a loop of reads would keep a waiting write out for ever.
     const { purpose } = slot.request;
     if (purpose !== 'first' && (!isQuery(purpose) || this.hasRight(slot.request))) this.idleSince = now;
     this.admitNext();
     this.onChange();
   }
 
-  /** A savepoint has ended: its waiters go on in the level around it. */
+  /** Called when a savepoint has ended. The requests that waited for that level go on waiting for the level around it. */
   regroup(): void {
     for (const [place, waiters] of this.waiters) {
       if (place === 'first' || place.effective === place) continue;
@@ -183,8 +190,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Lets the waiting plain queries of a level in at once, because it is about to be rolled back. The bare client would have sent
-   * them before that rollback. Afterwards, they would be stored.
+   * Called just before a level is rolled back. The level's waiting queries that involve no lock are admitted at once. Without the library,
+   * the client would have sent them before the ROLLBACK. If they ran after it, their writes would be stored.
    */
   flush(level: Level): void {
     if (this.queued === undefined) return;
@@ -195,7 +202,7 @@ export class ConnectionQueue {
     }
   }
 
-  /** The transaction takes no more requests. */
+  /** Called when the transaction takes no more requests. Each waiting request resolves without a slot. */
   dismiss(): void {
     if (this.queued === undefined) return;
     clearTimeout(this.timer);
@@ -204,9 +211,9 @@ export class ConnectionQueue {
   }
 
   /**
-   * Notes which savepoints can't be rolled back any more without harm to the code that sends this query.
+   * Records a query in the open savepoints, so that a later rollback can tell whether it harms the code that has sent the query.
    *
-   * @param hasLocks - without locks, a guest may read rows that are then rolled back, as it may on the bare client
+   * @param hasLocks - without locks, an interleaved read may see rows that are then rolled back, as it may without the library
    */
   noteQuery(request: ConnectionRequest, hasLocks: boolean, family?: SqlFamily): void {
     if (this.top === this.root) return;
@@ -217,7 +224,10 @@ export class ConnectionQueue {
       this.top.noteRead(request.level.effective, request.statement ?? '', family);
   }
 
-  /** Whether a write goes to a table in which code that goes on has read what a manual savepoint has rolled back since. */
+  /**
+   * Whether a write could store values that were rolled back. That is so if code which still runs has read the write's table beside a
+   * manual savepoint, and the savepoint was rolled back since.
+   */
   hasReadUndone(statement: Statement): boolean {
     return this.doubtfulReads.some(
       ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(statement),
@@ -230,7 +240,8 @@ export class ConnectionQueue {
 
   private noteRead(request: ConnectionRequest, family: SqlFamily | undefined): void {
     const { level: reader, statement = '' } = request;
-    // PostgreSQL frees the rows of a locking read with the savepoint in which it has run.
+    // On PostgreSQL, `SELECT … FOR UPDATE` loses its row locks if the savepoint in which it ran is rolled back. So a locking read depends
+    // on every open savepoint of other code, even on one without writes.
     const seen = this.seenBy(request, family === 'postgres' && isLockingRead(request));
     this.top.noteRead(reader, statement, family);
     for (const level of this.savepoints) {
@@ -245,7 +256,7 @@ export class ConnectionQueue {
     this.doubtfulReads = isKnown ? open : [...open, [reader, level]];
   }
 
-  /** The savepoints of other code whose writes a read can see. With `all`, also those without such writes. */
+  /** The savepoints of other code whose writes a read can see. With `all`, the result has every savepoint of other code. */
   private seenBy(
     { level: reader, statement = '', frame }: ConnectionRequest,
     all: boolean,
@@ -268,6 +279,7 @@ export class ConnectionQueue {
     return running?.request.sharesSlot === true && !this.waiters.has('first') && !this.waiters.has(this.top);
   }
 
+  /** Whether a request is next once the connection is free: it belongs to the newest level, or goes ahead of all levels. */
   private hasRight(request: ConnectionRequest): boolean {
     const place = placeOf(request);
     return place === 'first' || place === this.top;
@@ -305,7 +317,7 @@ export class ConnectionQueue {
   private tryInterleave(): void {
     this.timer = undefined;
     if (this.isBusy || this.waiters.size === 0) return;
-    // A savepoint that is about to be rolled back takes no guest. On PostgreSQL, it may already refuse every statement.
+    // Nothing is interleaved into a savepoint that is about to be rolled back. On PostgreSQL, every statement there may already fail.
     if (this.top.isFailing) return this.admitNext();
     const idle = performance.now() - this.idleSince;
     for (const waiters of this.waiters.values()) {
@@ -323,8 +335,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Milliseconds for which the newest savepoint must be idle before a request enters it. A request in a cycle of waits enters
-   * sooner, unless this is `Infinity`.
+   * Milliseconds for which the newest savepoint must be idle before a request of other code runs inside it. A request that is part of a
+   * deadlock runs sooner, unless the delay is `Infinity`.
    */
   private interleaveDelayOf(request: ConnectionRequest): number {
     const { purpose, statement } = request;
@@ -339,7 +351,10 @@ export class ConnectionQueue {
   }
 }
 
-/** Without a lock it doesn't count, because the bare client would send it at once. */
+/**
+ * Whether a read locks rows, as with `FOR UPDATE`. A query that involves no lock of the library doesn't count, because without the library
+ * the client would send it at once.
+ */
 function isLockingRead({ statement, isPlain }: ConnectionRequest): boolean {
   return isPlain !== true && typeof statement === 'string' && locksRows(statement);
 }

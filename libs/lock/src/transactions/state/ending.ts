@@ -1,19 +1,22 @@
 /**
- * How a transaction ends, for TypeORM and every data layer. A link only fills in the steps that need its connection.
+ * How a transaction ends, for TypeORM and every data layer. A link only supplies the steps that need its connection.
  *
  *     the work has returned ──► prepare: settle, seal, drain, check ──► commit ──► stored
- *                                  │                                      ├──────► refused: the database's error
- *     the work has thrown ─────────┼──► rollBack ──► not stored           └──────► no answer: LockLostError, may be stored
+ *                                  │                                      ├──────► rejected: the database's error
+ *     the work has thrown ─────────┼──► rollBack ──► not stored           └──────► no response: LockLostError, may be stored
  *     a statement has failed       │
- *       └──► judge ──► lose ───────┘
+ *       └► handleFailedStatement ► lose
  *
- * - No COMMIT is sent after a loss, and no write either, because MySQL and MariaDB would store it by itself.
- * - A failed statement is judged while it still has the connection, so before the next one is sent. Where its error doesn't tell
- *   what is left of the transaction, the database is asked, if the link has `checkOpen`.
- * - A statement that fails because of a loss rejects with that loss, as the next one would. One that has caused it keeps its error.
- * - An error says "rolled back" only if that is certain. With a lock, the work's own error wins over that of the ROLLBACK.
+ * - A **loss** means that the server no longer has the transaction. No COMMIT is sent after a loss. No write is sent either, because MySQL
+ *   and MariaDB would store that write by itself.
+ * - A failed statement is handled while it still has the connection, so before the next statement is sent. If the error doesn't tell what
+ *   is left of the transaction, and the link has `checkOpen`, the database is queried.
+ * - A statement that fails because of a loss rejects with that loss, as the next statement would. The statement that has caused the loss
+ *   keeps its own error.
+ * - An error says "rolled back" only if that is certain. With a lock, the work's own error wins over the error of the ROLLBACK.
  *
- * Read `prepare`, `commit` and `rollBack` first, then `judge` and `lose`. `around` is for clients that commit when a callback resolves.
+ * Read `prepare`, `commit` and `rollBack` first, then `handleFailedStatement` and `lose`. `runInCallback` is for clients that commit when a
+ * callback resolves.
  */
 import { setImmediate } from 'node:timers/promises';
 import { LockError, LockLostError } from '../../contracts/lock-error.js';
@@ -40,10 +43,10 @@ import {
 import type { Level } from './level.js';
 import type { Link } from './link.js';
 
-/** Read at load, so that the fake timers of a test don't stop a rollback. */
+/** The function is saved when this module loads, so that the fake timers of a test don't stop a rollback. */
 const nextImmediate = setImmediate;
 
-/** What an {@link Ending} needs of its `Transaction`, which keeps the state and the work that has begun. */
+/** What an {@link Ending} needs of its `Transaction`. The `Transaction` keeps the state, and tracks the work that has begun. */
 interface Owner {
   readonly link: Link;
   readonly begunBy: Link['begunBy'];
@@ -66,39 +69,48 @@ interface Owner {
   refusal(): Error;
 }
 
-/** What a link knows of a failed statement, beside its error. */
+/** What a link knows about a failed statement, apart from the statement's error. */
 interface FailureFacts {
-  /** Whether a savepoint may be open, whose rollback would let the transaction go on. */
+  /** Whether a savepoint may be open. If so, the transaction can go on after that savepoint's rollback. */
   readonly mayBeInSavepoint: boolean;
   /** The server's `innodb_rollback_on_timeout`, if it is known. */
   readonly rollsBackOnTimeout?: boolean;
 }
 
 export class Ending {
-  /** Why the server no longer has the transaction. Unlike `Transaction.failure`, it is also set while the transaction ends. */
+  /** Why the server no longer has the transaction. Unlike `Transaction.failure`, this is also set if the loss comes during the commit. */
   loss: LockLostError | undefined;
-  /** Whether the database may have its writes though it has failed: a statement has committed, or its COMMIT got no answer. */
+  /**
+   * Whether the transaction's writes may be stored although the transaction has failed. That happens if a statement such as a procedure has
+   * committed, or if the COMMIT got no response.
+   */
   mayBeStored = false;
-  /** Settles when it may be committed. Undefined until that is asked for, and again after {@link prepareAgain}. */
+  /** Resolves when the COMMIT may be sent. Undefined until {@link prepare} is called, and again after {@link prepareAgain}. */
   private preparing: Promise<void> | undefined;
   private hasRolledBack = false;
-  /** The last query after which PostgreSQL awaited a rollback. */
+  /** The error of the last query that has made PostgreSQL abort the transaction or its newest savepoint. */
   private lastFailure: unknown;
-  /** The error of the statement for which the server has rolled back. */
+  /** The error of the statement that has made the server roll back. */
   private fatalError: unknown;
-  /** The errors of the statements that PostgreSQL has refused after such a query. */
+  /** The errors "current transaction is aborted" that PostgreSQL has given the statements after a failed query. */
   private refusals: Set<unknown> | undefined;
 
   constructor(private readonly transaction: Owner) {}
 
-  /** Whether it is certain that nothing of it is stored. What became of the transaction behind a stand-in is unknown. */
+  /**
+   * Whether it is certain that no write of a level is stored. That is never certain with a custom strategy or `LockTransactions`: the
+   * library has only a stand-in without a source there, and can't see what became of the real transaction.
+   */
   isUndone(level: Level): boolean {
     return this.transaction.link.source !== undefined && !this.mayBeStored && level.isUndone;
   }
 
   /**
-   * Whether a read must fail, because the server has ended the transaction and its work still runs. From outside, the read would miss
-   * the rows of that work. Exception: MySQL and MariaDB themselves answer a read after a statement for which they have rolled back.
+   * Whether a read must reject, because the server has ended the transaction while the transaction's code still runs. Outside the
+   * transaction, the read would miss the rows that this code has written.
+   *
+   * One exception: after MySQL or MariaDB has rolled back for a failed statement, as in a deadlock, the server itself would run a later
+   * read. So the library lets that read run, too.
    */
   refusesReads(level: Level): boolean {
     const { link, root, failure } = this.transaction;
@@ -107,7 +119,7 @@ export class Ending {
     return (link.isEndedByApplication ?? (root.call ?? level.call)?.isDone) === false;
   }
 
-  /** Runs work in a transaction that a client begins and ends around a callback. */
+  /** Runs work in a transaction that the client begins and ends around a callback, as in `db.transaction(async (tx) => …)`. */
   async around<T, Args extends unknown[]>(
     begin: (callback: (...args: Args) => Promise<T>) => Promise<T>,
     work: (...args: Args) => Promise<T>,
@@ -129,10 +141,12 @@ export class Ending {
         transaction.abandon();
         await this.drain(false);
         if (!transaction.isUnderLock) throw error;
-        // A ROLLBACK between the error of its socket and the close would cost postgres.js a connection of its pool.
+        // postgres.js reports a socket error shortly before it closes the connection. A ROLLBACK in between would cost its pool that
+        // connection, so this waits for the close.
         if (isSocketErrorOfPostgresJs(transaction.link.socketError ?? error))
           await nextImmediate().then(() => nextImmediate());
-        // It would crash on a ROLLBACK to the closed connection. Its caller has the error already, so this callback never ends.
+        // postgres.js would crash if it sent a ROLLBACK on the closed connection. The transaction's caller has the error already, so this
+        // callback never ends.
         if (isClosed) await new Promise(() => undefined);
         throw error;
       }
@@ -144,12 +158,13 @@ export class Ending {
     } catch (error) {
       isClosed = endsSession(error);
       if (isOfLock && transaction.isCommitted) throw afterTheCommit(error);
-      // postgres.js rejects as soon as its connection closes, while the callback still runs. Nothing may be sent there any more.
+      // postgres.js rejects as soon as its connection closes, while the callback still runs. The transaction counts as lost, so that the
+      // callback sends nothing more on that connection.
       if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && isClosed) {
         thrown = { error: this.lose(unusableConnection(error)) };
         transaction.abandon();
       }
-      // Some clients reject with the error of their ROLLBACK instead.
+      // If the work throws and the ROLLBACK fails too, some clients reject with the ROLLBACK's error. With a lock, the work's error wins.
       const first = transaction.hasLocks && thrown !== undefined ? thrown.error : error;
       const told = transaction.isEnding ? this.failCommit(error) : asLockError(first, this.loss);
       await transaction.end(false);
@@ -158,16 +173,17 @@ export class Ending {
     }
   }
 
-  /** Waits for the work that has begun, and takes no more. Rejects if the COMMIT must not be sent. */
+  /** The step before the COMMIT. Waits for un-awaited work, and closes the transaction to new work. Rejects if it must not be committed. */
   prepare(): Promise<void> {
     const { transaction } = this;
-    // A check may have found that PostgreSQL will roll back a transaction without fences. Its COMMIT then ends as without the library.
+    // A transaction that was rolled back rejects here, with one exception. An earlier `prepare` may have found that PostgreSQL has aborted
+    // a transaction without fences (see `failCheck`). Its COMMIT is still sent, and ends as it does without the library.
     if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
       return Promise.reject(this.explain(transaction.failure ?? transaction.refusal()));
     return (this.preparing ??= this.sealAndCheck());
   }
 
-  /** A query is sent after {@link prepare}, so its check is out of date. */
+  /** Call this if a query is sent after {@link prepare}, as by a hook before the commit. The next `prepare` then checks again. */
   prepareAgain(): void {
     this.preparing = undefined;
   }
@@ -196,14 +212,15 @@ export class Ending {
     const { transaction } = this;
     if (transaction.link.lockedIn !== undefined) throw this.lose(this.lossShownBy(answer));
     if (answer instanceof LockError || (transaction.isUnderLock && isUnanswered(answer))) throw answer;
-    // Only `afterCommit` must learn of it.
+    // PostgreSQL has aborted a transaction without fences, and will turn its COMMIT into a rollback. That is no error without the library,
+    // so nothing is thrown. The transaction only counts as undone, so that `afterCommit()` doesn't run its work.
     if (hasCode(answer, IN_FAILED_TRANSACTION)) transaction.abandon();
   }
 
   /**
-   * Sends the COMMIT, after {@link prepare}, and ends the transaction with its answer.
+   * Sends the COMMIT, after {@link prepare}, and ends the transaction according to the response.
    *
-   * @param isStored - reads the answer, because a server may roll back without an error. It may throw to say so.
+   * @param isStored - reads the response, because a server may roll back without an error. It returns false or throws in that case.
    */
   async commit<T>(send: () => Promise<T>, isStored?: (answer: T) => boolean): Promise<T> {
     let isCommitted = false;
@@ -218,26 +235,26 @@ export class Ending {
     }
   }
 
-  /** The error for a failed COMMIT. The application's own transaction gets that of its client, as without the library. */
+  /** The error for a failed COMMIT. If the application has begun the transaction, it gets its client's error, as without the library. */
   private failCommit(error: unknown): unknown {
     const { begunBy, lockedIn } = this.transaction.link;
     if (lockedIn === undefined || error instanceof LockError) return error;
-    // The server has refused it, as for a deferred constraint.
+    // The server has rejected the COMMIT, as for a deferred constraint. So it is certain that nothing is stored.
     if (damageOf(error, lockedIn) !== 'unknown') return error;
     this.mayBeStored = true;
     return begunBy === 'lock' ? this.lose(unconfirmedCommit(error)) : error;
   }
 
   /**
-   * Sends the ROLLBACK when no query runs any more. It ends the transaction afterwards, or first with `releasesBeforeRollback`.
+   * Sends the ROLLBACK once no query is running. Calls `Transaction.end` afterwards, or first if the link has `releasesBeforeRollback`.
    *
-   * @param isInsideQuery - whether a running query awaits this rollback
+   * @param isInsideQuery - whether a running query awaits this rollback, so that the rollback must not wait for that query
    */
   async rollBack<T>(send: () => Promise<T>, isInsideQuery = false): Promise<T> {
     const { transaction } = this;
     this.hasRolledBack = true;
     transaction.abandon();
-    // Nothing of it can be committed any more, so the locks that were taken inside needn't wait for the answer.
+    // The transaction can't be committed any more, so the locks that were taken inside it needn't wait for the ROLLBACK's response.
     if (transaction.link.releasesBeforeRollback === true) void transaction.end(false);
     try {
       if (!isInsideQuery) await this.drain(false);
@@ -252,7 +269,10 @@ export class Ending {
     return transaction.link.drain?.(isCommit) ?? (transaction.isBusy ? transaction.drain() : undefined);
   }
 
-  /** Ends the transaction if a failed statement has ended it in the server. Its caller still has the connection. */
+  /**
+   * Called when a statement has failed, while the statement still has the connection. Finds out whether the failure has ended the
+   * transaction in the server. If so, the transaction counts as lost.
+   */
   async handleFailedStatement(error: unknown, family: SqlFamily, facts: FailureFacts): Promise<void> {
     const { transaction } = this;
     if (this.noteFailure(error, family, facts) !== 'unknown') return;
@@ -267,17 +287,17 @@ export class Ending {
   }
 
   /**
-   * What a failed statement rejects with, after {@link handleFailedStatement}.
+   * The error that a failed statement rejects with, after {@link handleFailedStatement}.
    *
-   * Unless the transaction was lost for another reason, the caller gets the ORM's usual error, as it does if the database rejects the
-   * commit.
+   * Usually that is the ORM's own error, as it is if the database rejects the commit. If the transaction was lost for another reason than
+   * this statement, it is the `LockLostError`.
    */
   errorFor(error: unknown): unknown {
     const loss = this.transaction.failure ?? this.loss;
     return loss instanceof LockLostError && error !== this.fatalError ? loss : error;
   }
 
-  /** The part of {@link handleFailedStatement} that sends nothing. */
+  /** The part of {@link handleFailedStatement} that sends no query, and only reads the error. */
   noteFailure(error: unknown, family: SqlFamily, facts: FailureFacts): Damage {
     const isTimeout = facts.rollsBackOnTimeout === true && hasCode(error, LOCK_WAIT_TIMEOUT);
     const damage = isTimeout ? 'transaction' : damageOf(error, family);
@@ -290,21 +310,25 @@ export class Ending {
     return damage;
   }
 
-  /** Returns whether PostgreSQL has refused a statement only because an earlier one has failed. */
+  /**
+   * Records the error if it is PostgreSQL's "current transaction is aborted", which only follows from an earlier failure. Returns whether
+   * the error is of that kind.
+   */
   noteRefusal(error: unknown): boolean {
     const isRefusal = hasCode(error, IN_FAILED_TRANSACTION);
     if (isRefusal) (this.refusals ??= new Set()).add(error);
     return isRefusal;
   }
 
-  /** Why PostgreSQL takes no more statements in the newest level. */
+  /** The loss for a level that PostgreSQL has aborted. It names the failed query that has caused the abort. */
   get lossOfLevel(): Loss {
     return failedQuery(this.lastFailure, 'postgres');
   }
 
   /**
-   * Replaces PostgreSQL's "current transaction is aborted" for a call that was undone, because that names neither the cause nor a
-   * remedy. An ORM's copy of that error has its code.
+   * A method catches a failed query, sends another query, and fails with PostgreSQL's "current transaction is aborted". That text names
+   * neither the cause nor a remedy, so this returns a `LockLostError` with both, for a call that was rolled back. If an ORM has copied the
+   * error, the copy is recognized by its code. Returns undefined for any other error.
    */
   explainRefusal(error: unknown, key: string | undefined): LockLostError | undefined {
     const isCopy = (error as { readonly code?: unknown } | undefined)?.code === IN_FAILED_TRANSACTION;
@@ -314,19 +338,21 @@ export class Ending {
   }
 
   /**
-   * @param answer - the error of the question whether the transaction is open
-   * @param failure - the error of the statement just before that question
+   * Turns a failed check of whether the transaction is open into a loss.
+   *
+   * @param response - the error of that check
+   * @param failure - the error of the statement just before the check
    */
   private lossShownBy(answer: unknown, failure?: unknown): Loss {
     const { lockedIn, family } = this.transaction.link;
     if (hasCode(answer, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
     if (isOutsideTransaction(answer))
       return hasCode(failure, LOCK_WAIT_TIMEOUT) ? failedQuery(failure, 'mysql') : ENDED_BY_STATEMENT;
-    // A statement that the library can't see may have ended it before.
+    // The connection is broken. On MySQL and MariaDB, a statement that the library can't see may have committed before, as DDL does.
     return { ...unusableConnection(answer), mayBeStored: lockedIn === 'mysql' && family === undefined };
   }
 
-  /** The server no longer has the transaction. Returns the error of the first such loss. */
+  /** Records that the server no longer has the transaction, and fails the transaction. Returns the error of the first such loss. */
   lose({ reason, remedy, mayBeStored = false, cause }: Loss): LockLostError {
     const { transaction } = this;
     const { link, firstKey: key, isOpen, isEnding } = transaction;
@@ -338,8 +364,8 @@ export class Ending {
   }
 
   /**
-   * Adds "rolled back" to the loss of an application's transaction, if that is certain. For the transaction of a call,
-   * `TransactionsOfCall.explain` does so, because a call may have several.
+   * Adds "rolled back" to a `LockLostError`, if the application has begun the transaction and the rollback is certain. For a transaction
+   * that a call has begun, `TransactionsOfCall.explain` adds those words, because a call may have several transactions.
    */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;

@@ -1,4 +1,6 @@
-/** What the error of a statement means for its transaction, and how the library says that. The same for every ORM and client. */
+/**
+ * What the error of a statement means for the statement's transaction, and the errors that report it. The same for every ORM and client.
+ */
 import { READ_TIMEOUT } from '../../contracts/internal/database-client.js';
 import {
   BROKEN_TRANSACTION,
@@ -21,11 +23,11 @@ import type { SqlFamily } from '../../sql/statements.js';
 import type { TransactionSource } from './transaction-source.js';
 
 /**
- * What the server has rolled back after a statement has failed:
+ * How much the server has rolled back after a statement has failed:
  *
- * - `transaction`: all of it. MySQL and MariaDB then store each later write by itself.
- * - `level`: the newest savepoint, or without one the transaction. PostgreSQL refuses each statement until that is rolled back.
- * - `unknown`: the error doesn't tell. It may be the client's own, or that of a procedure which has rolled back.
+ * - `transaction`: the whole transaction. MySQL and MariaDB then store each later write by itself.
+ * - `level`: the newest savepoint, or the transaction if there is none. PostgreSQL rejects each statement until that level is rolled back.
+ * - `unknown`: the error doesn't tell. It may be the client's own error, or come from a procedure that has rolled back.
  */
 export type Damage = 'transaction' | 'level' | 'unknown';
 
@@ -38,7 +40,10 @@ export function damageOf(error: unknown, family: SqlFamily): Damage {
   return isRefusal ? 'level' : 'unknown';
 }
 
-/** Whether the server has answered a statement with an error, and keeps the session. Prisma reports that alike for all databases. */
+/**
+ * Whether the server has responded to a statement with an error, and keeps the session open. The test for PostgreSQL is used on every
+ * database, because Prisma reports such errors alike for all of them.
+ */
 export function isRefusalOfServer(error: unknown): boolean {
   const isOfDriver = wrappedErrorsOf(error).some(({ originalCode }) =>
     OF_MARIADB_DRIVER.test(String(originalCode)),
@@ -48,13 +53,13 @@ export function isRefusalOfServer(error: unknown): boolean {
   );
 }
 
-/** The codes of the package `mariadb` itself, as for a closed socket. Prisma passes them on as it does those of the server. */
+/** The error codes of the package `mariadb` itself, as for a closed socket. Prisma passes them on as if they came from the server. */
 const OF_MARIADB_DRIVER = /^45\d{3}$/;
 
-/** In these errors, Prisma's Rust engine drops the server's code. It never gives them without the server. */
+/** In these two errors, Prisma's Rust engine drops the server's code. They still prove that the server has responded. */
 const [PRISMA_CONFLICT, PRISMA_DUPLICATE] = ['P2034', 'P2002'];
 
-/** Whether the server has rejected a statement, and keeps the session. Prisma has the server's code in `originalCode`. */
+/** Whether PostgreSQL has rejected a statement, and keeps the session open. Prisma has the server's code in `originalCode`. */
 function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
   const state = severity === undefined ? originalCode : code;
   return typeof state === 'string' && !isSessionEnd(severity, state);
@@ -77,7 +82,10 @@ export function endsSession(error: unknown): boolean {
   );
 }
 
-/** postgres.js adds `parameters` to such an error, and reports it one turn of the event loop before it closes the connection. */
+/**
+ * postgres.js reports a socket error one tick before it closes the connection. Such an error is recognized by the `parameters` that
+ * postgres.js adds to it.
+ */
 export function isSocketErrorOfPostgresJs(error: unknown): boolean {
   return wrappedErrorsOf(error).some(
     ({ syscall, parameters }) => syscall !== undefined && parameters !== undefined,
@@ -85,9 +93,11 @@ export function isSocketErrorOfPostgresJs(error: unknown): boolean {
 }
 
 /**
- * Whether `pg` has given up after its `query_timeout`. The statement may still run, and `pg` never sends one that times out behind it.
+ * Whether `pg` has stopped waiting for a statement because of its `query_timeout`. The statement may still run in the server. If the next
+ * statement times out while it waits behind that one, `pg` never sends it.
  *
- * If that was a ROLLBACK, the connection's next user would commit the failed work. The data layers end such a connection, except:
+ * If the unsent statement was a ROLLBACK, the connection's next user would commit the failed work. So the data layers close such a
+ * connection, except:
  * - in a transaction without a lock;
  * - with TypeORM, on a query runner that the lock can't see, that is released before its ROLLBACK, or after `query('BEGIN')`;
  * - with nestjs-cls, in a transaction that is begun on the client itself, or with the option `query`;
@@ -100,7 +110,10 @@ export function isUnanswered(error: unknown): boolean {
   return wrappedErrorsOf(error).some(({ message }) => String(message).endsWith(READ_TIMEOUT));
 }
 
-/** For the failed BEGIN of a client that gives its connection back without a ROLLBACK, and doesn't show that connection. */
+/**
+ * Warns if a BEGIN has timed out. Some clients then return the connection to the pool without a ROLLBACK, and give the library no access to
+ * that connection, so the library can't close it.
+ */
 export function warnOfLateBegin(source: TransactionSource, error: unknown): void {
   if (!isUnanswered(error)) return;
   source.warnOnce(
@@ -110,23 +123,23 @@ export function warnOfLateBegin(source: TransactionSource, error: unknown): void
   );
 }
 
-/** Why the server no longer has a transaction. It becomes a `LockLostError`. */
+/** Why the server no longer has a transaction. `Ending.lose` turns this into a `LockLostError`. */
 export interface Loss {
   readonly reason: string;
-  /** What helps, where a retry doesn't. */
+  /** Advice for the user, if a retry wouldn't help. */
   readonly remedy?: string | undefined;
-  /** Whether the database may have its writes all the same. */
+  /** Whether the database may have stored the transaction's writes all the same. */
   readonly mayBeStored?: boolean;
   readonly cause?: unknown;
 }
 
-/** The server has rolled back after this error of a query. Undefined stands for a query that the library has not seen. */
+/** The loss when the server has rolled back because a query has failed. `error` is undefined if the library has not seen that query. */
 export function failedQuery(error: unknown, family: SqlFamily): Loss {
   const text = error === undefined ? '' : ` (${databaseTextOf(error)})`;
   const reason = `${FAILED_QUERY}${text}, which ended it`;
   if (hasCode(error, DEADLOCK)) return { ...DEADLOCKED, cause: error };
   if (family === 'mysql' || CONFLICTS.some((code) => hasCode(error, code))) return { reason, cause: error };
-  // No `cause`, because it has the query's values, and the method has got that error already.
+  // The query's error is not attached as `cause`, because it contains the query's values, and the method has received it already.
   return { reason, remedy: RULE_4 };
 }
 
@@ -160,9 +173,9 @@ export function unusableConnection(error: unknown): Loss {
   return { reason: `${BROKEN_TRANSACTION} (${databaseTextOf(error)})`, cause: error };
 }
 
-/** Whether this is how MySQL or MariaDB answers `SqlDatabase.beforeCommit` outside a transaction. */
+/** Whether the error is the one that MySQL and MariaDB give the check `SqlDatabase.beforeCommit` when no transaction is open. */
 export function isOutsideTransaction(error: unknown): boolean {
-  // Some clients add the statement to each message, and it has that text in quotes.
+  // Some clients add the statement to every error message, and the check's statement contains the text in quotes. That doesn't count.
   const texts = wrappedErrorsOf(error).map(({ message }) =>
     String(message).replaceAll(`'${ENDED_EARLY}`, ''),
   );
@@ -170,8 +183,9 @@ export function isOutsideTransaction(error: unknown): boolean {
 }
 
 /**
- * The same loss, in an error which says that the transaction was rolled back. The old error is not its cause, because that says otherwise.
- * A cause that is itself a loss is copied in the same way. It stays a `LockLostError`, because programs read its `reason`.
+ * Copies a `LockLostError` into one which says that the transaction was rolled back. The original doesn't become the copy's `cause`,
+ * because its text would contradict the copy. If the original's cause is itself a `LockLostError`, the cause is copied in the same way, and
+ * keeps its class, because programs read its `reason`.
  */
 export function rolledBack(error: LockLostError): LockLostError {
   const { reason, remedy, key, strategy } = error;
@@ -179,14 +193,19 @@ export function rolledBack(error: LockLostError): LockLostError {
   return new LockLostError(reason, { key, strategy, remedy, cause, isRolledBack: true });
 }
 
-/** The same loss, with advice after its reason. A `remedy` would replace what the error says about a retry. */
+/**
+ * Copies a `LockLostError`, and appends advice to its reason. As a `remedy`, the advice would replace what the error says about a retry.
+ */
 export function withAdvice(error: LockLostError, advice: string): LockLostError {
   const { reason, remedy, key, strategy, cause, isRolledBack } = error;
   if (reason.endsWith(advice)) return error;
   return new LockLostError(`${reason}. ${advice}`, { key, strategy, remedy, cause, isRolledBack });
 }
 
-/** Adds to the error of a hook that it ran after the COMMIT. A caller that retries would else do its work twice. */
+/**
+ * For a hook that throws after the COMMIT. Adds to the hook's error that the transaction was committed. Otherwise a caller that retries
+ * would do its work twice.
+ */
 export function afterTheCommit(error: unknown, hook = 'a hook after the commit'): unknown {
   const note = ` (in ${hook}: the transaction was committed)`;
   if (error instanceof Error && !error.message.endsWith(note))
@@ -194,21 +213,24 @@ export function afterTheCommit(error: unknown, hook = 'a hook after the commit')
   return error;
 }
 
-/** The failure of a transaction, if the error is an ORM's copy of it. MikroORM wraps all that a query throws in a class of its own. */
+/**
+ * MikroORM wraps every error of a query in a class of its own, even an error of the library. If `error` is such a copy of the transaction's
+ * failure, this returns the failure itself.
+ */
 export function asLockError(error: unknown, failure: Error | undefined): unknown {
   if (failure === undefined || !(error instanceof Error)) return error;
   return isCopyOfLoss(error) || error.message.includes(failure.message) ? failure : error;
 }
 
-/** Whether it is such a copy of a `LockLostError`, which has all its properties. */
+/** Whether the error is an ORM's copy of a `LockLostError`. Such a copy has another class, but all the properties of the original. */
 export function isCopyOfLoss(error: unknown): boolean {
   const isForeign = error instanceof Error && !(error instanceof LockError);
   return isForeign && 'isRolledBack' in error && 'code' in error && error.code === 'LOCK_LOST';
 }
 
 /**
- * The message of the database, without the statement and its values. Prisma puts it on the last line, Knex after the statement and a
- * dash, and the driver of MariaDB before the statement. Others wrap it.
+ * The message of the database, without the statement and its values. Prisma puts the message on the last line, Knex after the statement and
+ * a dash, and the driver of MariaDB before the statement. Other clients wrap the driver's error in their own.
  */
 export function databaseTextOf(error: unknown): string {
   if (!(error instanceof Error)) return String(error);

@@ -1,17 +1,17 @@
 /**
- * The idle times, in milliseconds, after which a request enters the savepoint of other code: see `ConnectionQueue`.
+ * For how many milliseconds a savepoint must be idle before a request of other code runs inside it: see `ConnectionQueue`.
  *
- * A write, a call of a stored function, and a read of a table that the savepoint has changed get the patience of a query. With Prisma,
- * all tables count as changed after any write. `runner.startTransaction()` and Knex's `await tx.transaction()` begin savepoints by hand.
- * In those, such queries get the manual patience.
+ * The query delay applies to a write, to a call of a stored function, and to a read of a table that the savepoint has changed. With Prisma,
+ * all tables count as changed after any write. If the savepoint is manual, as with `runner.startTransaction()` or Knex's
+ * `await tx.transaction()`, those queries get the manual delay instead.
  *
- * The patience ranges from 5 ms for a read of an unchanged table, to 10 seconds for another nested transaction.
+ * The delays range from 5 ms for a read of an unchanged table, to 10 seconds for another nested transaction.
  */
 
-/** Between two checks of the waiting requests. A read of other tables enters at the first. */
+/** The time between two checks of the waiting requests. A read of a table that the savepoint hasn't changed runs at the first check. */
 export const POLL_INTERVAL_MS = 5;
 
-/** Short, because the code around a savepoint that was begun by hand usually belongs to it. */
+/** This delay is short, because the queries around a manual savepoint usually belong to the code that has begun the savepoint. */
 export const MANUAL_INTERLEAVE_DELAY_MS = 20;
 
 export const QUERY_INTERLEAVE_DELAY_MS = 1_000;

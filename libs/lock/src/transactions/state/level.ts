@@ -1,6 +1,6 @@
 /**
- * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the
- * queries here, and `SavepointStack.rollBack` asks `harmsOthers` and `doubtfulReads`. Read `living` and `merged` first.
+ * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the queries
+ * here, and `SavepointStack.rollBack` reads `harmsOthers` and `possiblyWritingReads`. Read `effective` and `merged` first.
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import type { CallNode, Frame, TreeNode, Wait } from '../../core/call-tree/frames.js';
@@ -10,32 +10,37 @@ import { namesIn, type SqlFamily } from '../../sql/statements.js';
 import { effectOf, mayReadFrom, tablesWrittenBy } from '../../sql/statement-effects.js';
 import type { Savepoint } from './savepoint.js';
 
-/** Begins the savepoint of a level. Its caller has the connection. */
+/** Begins the savepoint of a level in the database. The caller already has the connection. */
 export type SavepointMaker = (level: Level) => Promise<Savepoint>;
 
 /**
- * A transaction, or a savepoint in it. Its `parent` is the level whose code began it. Its `host` is the level that had the
- * connection then, and so the one around it in the database. They differ for a guest: see `ConnectionQueue`.
+ * A transaction, or a savepoint in it.
+ *
+ * `parent` is the level whose code has begun this one. `enclosing` is the level that had the connection at that time, and so the level
+ * around this one in the database. The two differ if this savepoint was interleaved into that of other code: see `ConnectionQueue`.
  */
 export class Level implements TreeNode {
   readonly kind = 'transaction';
   waits: Set<Wait> | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
-  /** The innermost call that held locks around its begin. Undefined for the root of an application's transaction. */
+  /** The innermost locked call around the code that has begun this level. Undefined for a transaction that the application has begun. */
   call: CallNode | undefined;
   /** Undefined for the transaction itself, and until the savepoint has begun. */
   savepoint: Savepoint | undefined;
-  /** The `tx` that the client has made for this savepoint, before it is routed. */
+  /** The `tx` that the client has made for this savepoint, in its original form, before it is routed through the gate. */
   handle: object | undefined;
-  /** The place of the savepoint's own work. A query through its handle runs there, if it comes from an async context without the transaction. */
+  /**
+   * The frame of the savepoint's own code. A query may use the savepoint's handle from an async context outside the transaction, as in the
+   * callback of a stream. That query then runs in this frame.
+   */
   frame: Frame | undefined;
-  /** Resolves to whether it was released or committed. */
+  /** Resolves at the level's end: to true if it was released or committed, and to false if it was rolled back. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /**
-   * Set on an application's transaction that has ended without locks. Later code runs as if outside, even after a rollback. It stays
-   * false if a level `isOrphan`, or after a rollback if one `wasDelayed`.
+   * Set on the root when a transaction of the application has ended without ever having a lock. Its late work then runs as if outside any
+   * transaction, even after a rollback. The flag stays false if a level `isOrphan`, or after a rollback if a level `wasDelayed`.
    */
   isForgotten = false;
   /**
@@ -43,40 +48,48 @@ export class Level implements TreeNode {
    * outer rollback takes a's savepoint along.
    */
   isOrphan = false;
-  /** Whether its code has thrown, and its rollback waits for un-awaited queries. */
+  /** Whether the level's code has thrown, and its rollback is waiting for un-awaited queries. */
   isFailing = false;
-  /** Whether its code has waited for the savepoint of other code. */
+  /** Whether the queue has made this level's code wait for the savepoint of other code. */
   wasDelayed = false;
   /**
-   * Why it must not be released or committed, even if its code catches the error.
-   * For example, a `save()` has failed after a part of its writes.
+   * If set, the level throws this error instead of being released or committed, even if its code has caught the error. For example, a
+   * `save()` has failed after a part of its writes.
    */
   deferredError: Error | undefined;
   /**
-   * Whether a guest has entered it after waiting out its patience, so that later queries needn't wait. A harmless read doesn't set it,
-   * nor does a guest that was let in to end a cycle of waits.
+   * Whether a request of other code has waited out its delay and run in this savepoint. Later queries of other code then needn't wait. A
+   * harmless read doesn't set the flag, and neither does a request that was admitted early to end a deadlock.
    */
   hasInterleavedWork = false;
-  /** Whether this savepoint would be a transaction of its own without the lock: see `tenants/transaction-settings.ts`. */
+  /**
+   * Whether the settings made in this savepoint, such as a tenant, end with it. They do if the savepoint would be a transaction on a
+   * connection of its own without the lock: see `tenants/transaction-settings.ts`.
+   */
   ownsSettings = false;
-  /** The level whose settings it begins with, unless that is its parent. */
+  /** The level whose settings this savepoint inherits. Undefined if that is its parent. */
   settingsFrom: Level | undefined;
-  /** Whether one of its writes has done more than change a setting. Always false for the root. */
+  /** Whether a write in this savepoint has done more than change a setting. Always false for the root. */
   hasStored = false;
-  /** What has become of the rows that its code has written, also in savepoints that have ended. `undone` means that none is left. */
+  /**
+   * What has become of the rows that this level's code has written, also in inner savepoints that have ended. `undone` means that rows were
+   * written, and all of them were rolled back.
+   */
   rows: 'none' | 'undone' | 'written' = 'none';
   private readonly root: Level;
-  /** The levels whose work its rollback would undo or make wrong. */
+  /** The levels whose writes a rollback of this savepoint would undo, or whose reads it would make wrong. */
   private dependents: Set<Level> | undefined;
-  /** The tables that were written while this savepoint had the connection. Undefined stands for unknown ones. The root records none. */
+  /**
+   * The tables that were written while this savepoint had the connection. An undefined entry is an unknown table. The root records none.
+   */
   private tables: Set<string | undefined> | undefined;
   /**
-   * The levels that have read while this savepoint had the connection, each with the {@link namesIn} its queries that may call a
-   * function. Without locks, only guests are recorded. The root records none.
+   * The levels that have read while this savepoint had the connection. Each has the {@link namesIn} those of its reads that may call a
+   * function. Without locks, only interleaved reads are recorded. The root records none.
    */
   private reads: Map<Level, Set<string>> | undefined;
 
-  /** @param isManual - whether it was begun by `startTransaction()`, so that its code has no frame of its own */
+  /** @param isManual - whether the savepoint was begun without a callback, as by `startTransaction()`, so that its code has no frame */
   constructor(
     readonly parent?: Level,
     readonly enclosing?: Level,
@@ -97,30 +110,38 @@ export class Level implements TreeNode {
     return this.state === 'undone' || this.parent?.isUndone === true;
   }
 
-  /** Whether its work may go on after a rollback without knowing of it, or only because the library has delayed it. */
+  /**
+   * Whether the level's code may still send queries after a rollback because of the library. Either the code doesn't know of the rollback
+   * ({@link isOrphan}), or the queue has delayed its queries, which would otherwise have run before the rollback.
+   */
   get isCutOff(): boolean {
     return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
   }
 
-  /** The level in which the queries of its code run now: itself while it is open, else the nearest open parent. */
+  /** The level in which this level's code sends its queries: this level while it is open, and afterwards the nearest open parent. */
   get effective(): Level {
     return this.parent === undefined || (this.state === 'open' && !this.isUndone)
       ? this
       : this.parent.effective;
   }
 
-  /** The level whose rollback would undo what was done in this one. */
+  /**
+   * The level whose rollback would undo the work of this one. That is this level, or after its RELEASE the level that it has merged into.
+   */
   get merged(): Level {
     return this.state === 'kept' && this.enclosing !== undefined ? this.enclosing.merged : this;
   }
 
-  /** Makes this level fail at its end with a refusal, because code that catches the error would go on without the refused work. */
+  /**
+   * Called when a guard rejects a query. Makes the level fail at its end with the same error, and returns the error. Otherwise code that
+   * catches the error would commit without the rejected work.
+   */
   refuse(refusal: Error): Error {
     this.effective.deferredError ??= refusal;
     return refusal;
   }
 
-  /** Always false for the root. */
+  /** Whether a write has run while this savepoint had the connection. Always false for the root. */
   get hasWrites(): boolean {
     return this.tables !== undefined;
   }
@@ -131,12 +152,13 @@ export class Level implements TreeNode {
   }
 
   /**
-   * The reads that make its rollback harm other work, if they have called a function that writes. A guest's would lose that write.
-   * Its own may have changed what a guest has read.
+   * The reads that make a rollback of this savepoint harm other code, if they have called a function that writes. An interleaved
+   * `SELECT create_order()` would lose its write. The savepoint's own `SELECT create_order()` may have changed what interleaved code has
+   * read.
    *
-   * A manual savepoint's own reads don't count, because the rest of its code looks like a guest. A method may call such a function
-   * through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has seen
-   * the function's write.
+   * A manual savepoint's own reads don't count, because the rest of its code looks like interleaved work. So a method may call such a
+   * function through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has
+   * seen the function's write.
    */
   get doubtfulReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
@@ -145,10 +167,10 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether its rollback harms work that goes on as if it had succeeded.
+   * Whether a rollback of this savepoint undoes the work of other code, which would go on as if its work had succeeded.
    *
-   * A savepoint without a callback protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint,
-   * whichever part of the method sent it.
+   * A manual savepoint protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint, whichever
+   * part of the method sent it.
    */
   get harmsOthers(): boolean {
     return [...(this.dependents ?? [])].some((level) => !level.isUndone);
@@ -182,7 +204,7 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether a read can see what was written here.
+   * Whether a statement may read a table that was written in this savepoint.
    *
    * The library sees only the tables that a query's SQL names. So a parallel branch can read what a trigger has written in this savepoint,
    * although that may yet be rolled back.
@@ -191,16 +213,16 @@ export class Level implements TreeNode {
     return [...(this.tables ?? [])].some((table) => table === undefined || mayReadFrom(statement, table));
   }
 
-  /** The savepoint was released, so its work is part of its host. */
+  /** Called when the savepoint was released. Its work is from then on part of the enclosing level. */
   keep(): void {
     this.state = 'kept';
     this.parent?.noteRows(this.rows);
-    // A flaw that came while the RELEASE was on its way.
+    // A deferred error may have been set while the RELEASE was on its way. The enclosing level must then fail instead.
     if (this.enclosing !== undefined) this.enclosing.deferredError ??= this.deferredError;
     this.passOn();
   }
 
-  /** The savepoint is being rolled back. */
+  /** Called when the savepoint's rollback begins. */
   undo(): void {
     this.state = 'undone';
     if (this.rows !== 'none') this.parent?.noteRows('undone');
@@ -210,7 +232,7 @@ export class Level implements TreeNode {
     if (this.rows !== 'written' && rows !== 'none') this.rows = rows;
   }
 
-  /** Moves its written tables, its reads and its dependents to its host. Drops them if that is the root. */
+  /** Moves the recorded tables, reads and dependents to the enclosing level. Drops them if that is the root, which records none. */
   passOn(): void {
     const { enclosing, tables = [], dependents = [], reads = [] } = this;
     this.tables = this.dependents = this.reads = undefined;

@@ -1,3 +1,4 @@
+/** The interface between a `Transaction`, which is the same for every ORM, and the ORM that has the transaction's connection. */
 import type { LockLostError } from '../../contracts/lock-error.js';
 import type { MethodHooks } from '../../core/call/transaction-port.js';
 import type { SqlFamily } from '../../sql/statements.js';
@@ -5,32 +6,35 @@ import type { Level, SavepointMaker } from './level.js';
 import type { RawLevels } from './raw-savepoints.js';
 import type { TransactionSource } from './transaction-source.js';
 
-/** What `Ending` needs of a link. One whose client sends all statements by itself has none of it. */
+/** What `Ending` needs of a link. If the client sends all statements without the library, its link has none of these members. */
 interface EndingSteps {
   /**
-   * The kind of database, once a transactional call or a lock of `typeormLock()` is in the transaction, also without a fence. From
-   * then on, no statement may end it.
+   * The kind of database, set once a transactional call or a lock of `typeormLock()` is in the transaction, even without a fence. From then
+   * on, the gate rejects any statement that would end the transaction.
    */
   readonly lockedIn?: SqlFamily | undefined;
-  /** For errors. */
+  /** The name of the lock's strategy, for errors. */
   readonly strategy?: string | undefined;
-  /** Whether its COMMIT waits for no work, because its queries pass no queue. */
+  /** Whether the COMMIT is sent without waiting for un-awaited work, because the transaction's queries don't pass the queue. */
   readonly commitsAtOnce?: boolean;
   /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the link doesn't know that. */
   readonly isEndedByApplication?: boolean;
-  /** Whether the locks that were taken inside begin their release before its ROLLBACK is sent. */
+  /** Whether the release of the locks that were taken inside the transaction begins before the ROLLBACK is sent. */
   readonly releasesBeforeRollback?: boolean;
-  /** Set if postgres.js has failed a query with the error of its socket. The application may have caught or replaced that error. */
+  /** Set if postgres.js has failed a query with a socket error. It is kept here, because the application may catch or replace the error. */
   readonly socketError?: Error | undefined;
-  /** Resolves when no query runs any more. It may end one by force. By default, or after undefined, `Ending` waits for the query. */
+  /**
+   * Resolves when no query is running any more, and may end a query by force. If the method is absent or returns undefined, `Ending` simply
+   * waits for the running query.
+   */
   drain?(isCommit: boolean): Promise<unknown> | undefined;
-  /** Asks the database whether the transaction is open, and rejects if not. Its caller has the connection. */
+  /** Queries the database whether the transaction is open, and rejects if it is not. The caller already has the connection. */
   checkOpen?(): Promise<unknown> | undefined;
-  /** The same as the last step before the COMMIT, if the client doesn't show the answer to that. */
+  /** Checks, as the last step before the COMMIT, that the transaction is open. For clients that don't show the COMMIT's response. */
   checkBeforeCommit?(): Promise<unknown> | undefined;
-  /** Rolls back now, though the work still runs. */
+  /** Called by `Transaction.fail`. Rolls back at once, although the transaction's code may still run. */
   abort?(cause: Error): void;
-  /** Tells the locks that the transaction is, or has in the database, of their loss. */
+  /** Tells the locks that live in this database transaction, such as those of `typeormLock()`, that they are lost with it. */
   tellLoss?(loss: LockLostError): void;
 }
 
@@ -39,42 +43,45 @@ export interface Link extends EndingSteps, MethodHooks {
   /** Tells the links of the data layers apart, because `instanceof` fails between copies of this package. */
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
-  /** The data source or transaction host. Queries find their transaction by it. A stand-in has none. */
+  /**
+   * The data source or transaction host, by which queries find their transaction. The stand-in for the transaction of a custom strategy has
+   * none: see `TransactionsOfCall`.
+   */
   readonly source?: TransactionSource;
-  /** The kind of database. Undefined if the library sees none of its queries. */
+  /** The kind of database. Undefined if the library sees none of the transaction's queries. */
   readonly family?: SqlFamily | undefined;
-  /** Whether the library can't see the queries that its code sends on other connections, but sees its own. */
+  /** Whether the library sees the transaction's own queries, but not those that the transaction's code sends on other connections. */
   readonly hidesOutsideQueries?: boolean;
-  /** Whether its queries run one at a time even without a lock. */
+  /** Whether the transaction's queries must run one at a time even without a lock. */
   readonly needsOrder?: boolean;
-  /** Sends a statement of the library at once. Its caller has the connection. */
+  /** Sends a statement of the library at once, without the queue. The caller already has the connection. */
   send?(sql: string): Promise<unknown>;
-  /** Whether all code gets its connection, as in a test that is rolled back at its end. */
+  /** Whether all code gets this transaction's connection, as in a test that runs in one transaction and rolls it back at the end. */
   readonly isOfTest?: boolean;
-  /** See `tenants/transaction-settings.ts`. Absent if the library sees none of its queries. */
+  /** Keeps the tenants of the levels apart: see `tenants/transaction-settings.ts`. Absent if the library sees none of the queries. */
   readonly settings?: {
     begin(level: Level): void;
     apply(level: Level): Promise<void> | undefined;
     end(level: Level): Promise<void> | undefined;
   };
-  /** The savepoints of the application's own SQL. */
+  /** The savepoints that the application has begun with its own SQL, as in `query('SAVEPOINT mine')`. */
   readonly rawLevels?: RawLevels;
-  /** Called before a savepoint begins. Returns how to make it, unless the library's own statements will do. */
+  /** Called before a savepoint begins. Returns the function that begins it, or undefined if the library's own SQL will do. */
   nextSavepoint?(): SavepointMaker | undefined;
-  /** Rejects if the database would refuse to release the newest savepoint. */
+  /** Rejects if the database would reject a RELEASE of the newest savepoint. */
   checkSavepoint?(): Promise<unknown> | undefined;
-  /** The last step inside a savepoint that succeeds. Its caller has the connection. */
+  /** The last step inside a savepoint that succeeds. The caller already has the connection. */
   beforeRelease?(level: Level): Promise<unknown> | undefined;
   /** Called when a savepoint was released or rolled back. */
   savepointEnded?(): void;
-  /** Called after that, if it was rolled back. */
+  /** Called after {@link savepointEnded}, if the savepoint was rolled back. */
   savepointUndone?(): void;
   /**
-   * Whether the library that began the transaction hides it from the running code, as `NOT_SUPPORTED` does. The answer is known a
-   * microtask after the begin.
+   * Whether the library that began the transaction hides it from the running code, as `typeorm-transactional` does for `NOT_SUPPORTED`. The
+   * result is reliable only from one microtask after the begin.
    */
   isSuspended?: (() => boolean) | undefined;
-  /** The running call wants a lock in the transaction. */
+  /** Called when the running call requests a lock in the transaction. */
   expectLock?(key: string): void;
   /** See `TransactionScope.isAmong`. */
   isAmong?(values: readonly unknown[]): boolean | undefined;

@@ -1,6 +1,6 @@
 /**
- * The nested calls and other work that have begun in a transaction and not ended, such as un-awaited listeners. The commit waits for
- * them: see `Transaction.settle`.
+ * The nested calls and other work that have begun in a transaction and not ended, such as un-awaited event listeners. The commit waits for
+ * this work: see `Transaction.settle`.
  */
 import type { CallNode } from '../../core/call-tree/frames.js';
 import type { Level } from './level.js';
@@ -9,24 +9,28 @@ import type { Level } from './level.js';
 export type Member = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * How often the commit's time limit may start again, for each of the calls that are pending at once. A listener may make several locked
- * calls in a row, or emit further events. But an endless loop of calls must not keep the lock for ever.
+ * The commit's timeout starts again whenever a pending call ends, because a listener may make several locked calls in a row, or emit
+ * further events. But an endless loop of calls must not keep the lock for ever. So the timeout restarts only this often for each of the
+ * calls that are pending at once.
  */
 const MAX_RESTARTS_PER_CALL = 10;
 
-/** For how long after the start of the commit's wait those calls are counted. A listener may read a row before it makes its call. */
+/**
+ * The calls that are pending at once are counted for this long after the commit has begun to wait. A count at the very start would miss a
+ * listener that reads a row before it makes its locked call.
+ */
 const MAX_COUNTING_MS = 10_000;
 
 export class PendingWork {
-  /** Only an operation has a `level`. */
+  /** The pending calls and operations. Only an operation has a `level`. */
   private readonly members = new Map<Member, { hasWritten: boolean; readonly level?: Level }>();
   private calls = 0;
-  /** Set once the commit waits. Its times are by `performance.now()`. */
+  /** Set once the commit waits. The times are those of `performance.now()`. */
   private wait:
     | { readonly since: number; progressAt: number; mostCalls: number; restarts: number }
     | undefined;
 
-  /** @param onEnd - called when a member has ended */
+  /** @param onEnd - called when a pending call or operation has ended */
   constructor(private readonly onEnd: () => void) {}
 
   get isEmpty(): boolean {
@@ -71,8 +75,11 @@ export class PendingWork {
   }
 
   /**
-   * The time from which the commit's limit counts, by `performance.now()`: the first call of this method, and then the end of each call.
-   * The listeners of an import all start when its method ends, and take turns at its key, so together they may need minutes.
+   * The time from which the commit's timeout counts, by `performance.now()`. At first that is the first call of this method, and later the
+   * end of the last pending call.
+   *
+   * An import may emit an event for each row. The listeners all start when the import's method ends, and take turns at its key, so together
+   * they may need minutes.
    */
   lastProgress(): number {
     const now = performance.now();
@@ -83,12 +90,12 @@ export class PendingWork {
     return this.members.values().some(({ level }) => level?.isInside(outer) === true);
   }
 
-  /** An unfinished member that has written. A commit would store only a part of its writes. */
+  /** An unfinished call or operation that has written. A commit would store only a part of its writes. */
   get writer(): Member | undefined {
     return this.members.entries().find(([member, { hasWritten }]) => hasWritten && !member.isDone)?.[0];
   }
 
-  /** An unfinished listener that can write in this transaction only. After a commit, its writes would be refused. */
+  /** An unfinished event listener that can write only in this transaction. After a commit, the listener's writes would reject. */
   get listener(): Member | undefined {
     return this.members.keys().find(({ commitsWithSender, isDone }) => commitsWithSender === true && !isDone);
   }

@@ -1,3 +1,4 @@
+/** Notices when locks use up a connection pool, so that the application gets a warning or advice instead of hanging in silence. */
 import { clearInterval, setInterval, setTimeout } from 'node:timers';
 import { Logger } from '../../utils/logger.js';
 import { startInEmptyContext } from '../../utils/empty-context.js';
@@ -7,40 +8,44 @@ export interface ConnectedCall {
   readonly pool: PoolWatch;
   isOver: boolean;
   hasOutsideWork: boolean;
-  /** Frees its place in the pool. Set while only its end hooks keep the connection. */
+  /**
+   * Closes the call's connection, to free its place in the pool. Set while the transaction has ended, and only the hooks that run at its
+   * end (**end hooks**) still keep the connection.
+   */
   giveUp?: (() => unknown) | undefined;
-  /** One per piece of work of its end hooks. Each tells whether that work waits for a further connection now. */
+  /** One function for each piece of work that the call's end hooks have started. It tells whether the work is waiting for a connection. */
   hookWaits?: (() => boolean)[] | undefined;
-  /** Milliseconds for which one of them has said so, in a pool that stands still. */
+  /** Milliseconds for which work of the end hooks has waited for a connection, while the pool stood still. */
   hookWaited: number;
 }
 
-/** A pool that can be asked. */
+/** Reads the state of a driver's pool. Not every client gives access to that. */
 export interface LivePool {
   size(): number;
-  /** Whether the driver shows its queue. */
+  /** Whether the driver shows the queue of requests that wait for a connection. */
   hasQueue(): boolean;
-  /** The request that gets the next connection. The pool **stands still** while that is the same one. */
+  /** The request that gets the next free connection. The pool **stands still** as long as this stays the same request. */
   nextRequest(): object | undefined;
-  /** Whether a connection waits for the server. The pool may then move again by itself. */
+  /** Whether a connection of the pool is running a query. If so, the pool may move again by itself when the query ends. */
   runsQuery(): boolean;
 }
 
 /**
- * Explains the two ways in which locks use up a pool:
+ * Detects and explains the two ways in which locks use up a pool:
  *
- * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its
- *   queries, and no waiter ever gets the lock.
- * - Transactional calls have all connections, and each awaits work that needs another one.
+ * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its queries,
+ *   and no waiter ever gets the lock.
+ * - Transactional calls have all connections, and each call awaits work that needs a second connection.
  *
- * If that work is an end hook's, the call can give up its connection. That costs the hook the tenant of its session, so it is the last
- * resort. No pool knows whether the code that has its other connections waits, too: only a standstill shows that.
+ * If the awaited work belongs to an end hook, the call can give up its connection. The hook then loses the tenant that was set in that
+ * session, so this is the last resort. A pool doesn't know whether the code that has its other connections is waiting, too. Only a
+ * standstill of the pool's queue shows that.
  */
 export class PoolWatch {
   live: LivePool | undefined;
   private statedSize: number | undefined;
   private readonly transactions = new Set<object>();
-  /** When they last may have filled the pool, by `performance.now()`. */
+  /** When the transactions that wait for locks may last have filled the pool, by `performance.now()`. */
   private filledAt = -Infinity;
 
   private readonly calls = new Map<object, ConnectedCall>();
@@ -50,7 +55,7 @@ export class PoolWatch {
   private timer: NodeJS.Timeout | undefined;
   private queueWatch: NodeJS.Timeout | undefined;
 
-  /** The most connections that the pool opens. Undefined if its client doesn't say. */
+  /** The most connections that the pool opens. Undefined if the client doesn't report that. */
   get size(): number | undefined {
     return this.live?.size() ?? this.statedSize;
   }
@@ -70,7 +75,7 @@ export class PoolWatch {
     return call;
   }
 
-  /** Returns undefined for a transaction that no running call has begun. */
+  /** Records that a call has started work outside its transaction. Returns undefined if no running call has begun the transaction. */
   noteOutsideWork(transaction: object): ConnectedCall | undefined {
     const call = this.calls.get(transaction);
     if (call === undefined) return undefined;
@@ -94,7 +99,10 @@ export class PoolWatch {
     if (this.timer === undefined) this.lookForHang();
   }
 
-  /** Counts its looks instead of reading the clock, so that a pause of the process is no standstill. */
+  /**
+   * Polls the pool's queue for a standstill. The duration is measured by counting the polls instead of reading the clock, so that a pause
+   * of the whole process doesn't look like a standstill.
+   */
   private watchQueue(pool: LivePool): NodeJS.Timeout {
     let last: object | undefined;
     let stillFor = 0;
@@ -103,7 +111,8 @@ export class PoolWatch {
       const next = pool.nextRequest();
       stillFor = next !== undefined && next === last ? stillFor + LOOK_MS : 0;
       last = next;
-      // A running query may also wait for a row of code that waits for the pool, so it counts only for a while.
+      // While a query runs, the pool may only be slow. But that query may wait for a row that is locked by code which waits for the pool.
+      // So a running query excuses the standstill only for a while.
       const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
       if (!isSlow) this.lookAtHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
@@ -111,7 +120,7 @@ export class PoolWatch {
     }, LOOK_MS).unref();
   }
 
-  /** Closes the connections of end hooks that have waited too long for a second one, so that their queries get a place in the pool. */
+  /** Closes the connections of end hooks that have waited too long for a second connection, so that the pool has room for their queries. */
   private lookAtHooks(isStill: boolean, size: number): void {
     const waiting: ConnectedCall[] = [];
     for (const call of this.calls.values()) {
@@ -123,7 +132,7 @@ export class PoolWatch {
     if (waiting.some(({ hookWaited }) => hookWaited >= limit)) for (const call of waiting) call.giveUp?.();
   }
 
-  /** For a pool that can't be asked. */
+  /** For a pool whose queue can't be read. Warns if calls may fill the pool, and none of them has made progress for a long time. */
   private lookForHang(): void {
     this.timer = undefined;
     if (!this.mayHang) return;
@@ -141,11 +150,14 @@ export class PoolWatch {
       `${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
       "Start that work with afterCommit(), don't await it, or give it a pool of its own. With typeormLock(), other code may need more than " +
       'the two connections that its calls leave: set maxConnections to less than half of the pool. See docs/edge-cases/pools.md.';
-    // The timer has the async context of one call, whose request a logger would name.
+    // The timer has the async context of whichever call started it. A logger would attach that call's request to the warning.
     startInEmptyContext(() => new Logger('DistributedLock').warn(warning));
   }
 
-  /** The size may be unknown, and other code may keep some of the connections. */
+  /**
+   * Whether the calls may be waiting for each other's connections. This is an estimate, because the pool's size may be unknown, and other
+   * code may keep some of the connections.
+   */
   private get mayHang(): boolean {
     const { calls, isFullOfCalls } = this;
     if (isFullOfCalls && calls.size > 1) return true;
@@ -155,7 +167,7 @@ export class PoolWatch {
     return true;
   }
 
-  /** Returns false if the transaction is counted already. */
+  /** Counts a transaction that waits for a lock while it keeps its connection. Returns false if the transaction is counted already. */
   add(transaction: object): boolean {
     return this.transactions.size < this.transactions.add(transaction).size;
   }
@@ -165,7 +177,10 @@ export class PoolWatch {
     this.transactions.delete(transaction);
   }
 
-  /** The cause and remedy of a wait that began at this time, if they may have filled the pool since. */
+  /**
+   * The cause and remedy for the error of a call that has waited for a lock since `time`. Undefined unless transactions that wait for locks
+   * may have filled the pool during that wait.
+   */
   adviceSince(time: number): string | undefined {
     this.check();
     if (this.filledAt < time) return undefined;
@@ -186,13 +201,19 @@ const ON_THE_CLIENT =
 
 const LOOK_MS = 100;
 
-/** If waiting hooks have most connections. A burst stops the pool several times, within the default `waitTime` of 5 s. */
+/**
+ * How long a standstill may last before end hooks give up their connections, if waiting hooks have most of the pool. It is short, because a
+ * burst of calls stops the pool several times, and all stops must fit into the default `waitTime` of 5 s.
+ */
 const STANDSTILL_OF_HOOKS_MS = 1_000;
 
-/** If other code has most of them. It may only be slow. */
+/**
+ * How long a standstill may last before end hooks give up their connections, if other code has most of the pool. That code may only be
+ * slow.
+ */
 const STANDSTILL_MS = 3_000;
 
-/** The default of the pools of `pg`, `mysql2` and `mariadb`. */
+/** The default size of the pools of `pg`, `mysql2` and `mariadb`. */
 const USUAL_SIZE = 10;
 
 const HANG_MS = 10_000;

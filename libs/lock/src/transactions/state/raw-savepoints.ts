@@ -1,20 +1,23 @@
 /**
- * The savepoints that the application begins by SQL of its own, which the library only sees in the texts. `RawSavepoints` lets a call go
- * on after a failed query in one. `RawLevels` tells `afterCommit()` that its savepoint was rolled back.
+ * Tracks the savepoints that the application begins with its own SQL, as in `query('SAVEPOINT mine')`. The library sees them only in the
+ * text of the statements.
+ *
+ * `RawSavepoints` lets a call go on after a query has failed in such a savepoint. `RawLevels` tells `afterCommit()` that the savepoint
+ * around it was rolled back.
  */
 import { isOneQuery, isSavepointStatement, statementsOf, type SqlFamily } from '../../sql/statements.js';
 
 const MAY_NAME_ONE = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
 
-/** A name in quotes has become spaces, and counts as empty. */
+/** Matches a savepoint statement and its name. `statementsOf` has replaced a quoted name by spaces, so such a name counts as empty. */
 const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|SAVEPOINT)\b)*\s*(\S*)$/i;
 
 /**
- * The savepoints that the application has begun by SQL on PostgreSQL, outside all levels, and after the newest lock in the database.
- * While one is open, a failed query frees no lock, and the transaction can go on after a ROLLBACK TO.
+ * The open savepoints that the application has begun by SQL on PostgreSQL, outside all of the library's savepoints, and after the newest
+ * lock in the database. A query that fails inside one of them frees no lock, and the transaction can go on after a ROLLBACK TO.
  */
 export class RawSavepoints {
-  /** Whether a query has failed in the newest one. */
+  /** Whether a query has failed in the newest of these savepoints, so that PostgreSQL expects a ROLLBACK TO. */
   awaitsRollback = false;
   private readonly names: string[] = [];
 
@@ -26,7 +29,7 @@ export class RawSavepoints {
     return this.names.length > 0;
   }
 
-  /** Takes a text that has succeeded. */
+  /** Call this with SQL that has succeeded. Updates the list of open savepoints. */
   note(sql: string): void {
     const { names } = this;
     this.awaitsRollback = false;
@@ -46,11 +49,11 @@ interface RawLevel {
   isUndone?: boolean;
 }
 
-/** Follows the statements of one transaction. */
+/** Follows the savepoint statements of one transaction, to know which of the application's SQL savepoints were rolled back. */
 export class RawLevels {
   private newest: RawLevel | undefined;
 
-  /** Takes a text that has just been sent. If that fails, its savepoint stays, as when PostgreSQL refuses a RELEASE. */
+  /** Call this with SQL that has just been sent. If the SQL fails, as when PostgreSQL rejects a RELEASE, the savepoint stays open. */
   follow(sql: string, family: SqlFamily, answer: Promise<unknown>): void {
     if (!isSavepointStatement(sql)) return;
     const before = this.newest;
@@ -62,7 +65,7 @@ export class RawLevels {
     this.newest = afterRawStatement(this.newest, sql.replace(/["`]/g, ''), family);
   }
 
-  /** Returns a function that tells whether the newest one of now, or one around it, was rolled back by then. */
+  /** Remembers the newest open savepoint. The returned function tells whether that savepoint, or one around it, was rolled back since. */
   watch(): () => boolean {
     const { newest } = this;
     return () => {
@@ -72,7 +75,7 @@ export class RawLevels {
   }
 }
 
-/** Returns the newest one after a text. */
+/** Returns the savepoint that is the newest once this SQL has run. */
 function afterRawStatement(
   before: RawLevel | undefined,
   sql: string,
@@ -83,7 +86,7 @@ function afterRawStatement(
     const [, word, name = ''] = STATEMENT.exec(statement.toUpperCase()) ?? [];
     let named = newest;
     while (named !== undefined && named.name !== name) named = named.outer;
-    // TypeORM leaves a savepoint open after its rollback, and uses the name again.
+    // TypeORM leaves a savepoint open after its rollback, and uses the name again. So a savepoint replaces the newest one of the same name.
     if (word === 'SAVEPOINT') newest = { name, outer: named === newest ? named?.outer : newest };
     if (named === undefined) continue;
     if (word === 'RELEASE') newest = named.outer;

@@ -1,3 +1,4 @@
+/** Sends the statements that begin, release and roll back the savepoints of a transaction. */
 import { Logger } from '../../utils/logger.js';
 import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
 import { askFunctions, mayCall } from '../../sql/functions.js';
@@ -8,7 +9,10 @@ import { SAVEPOINT_INTERLEAVE_DELAY_MS } from './interleave-delays.js';
 import { savepointBySql } from './savepoint.js';
 import type { Wording } from './transaction-source.js';
 
-/** For work that a transaction's code has not awaited. `afterCommit()` comes first, because only that waits for the commit. */
+/**
+ * The advice for work that a transaction's code has not awaited. It names `afterCommit()` before `outsideLocks()`, because only
+ * `afterCommit()` waits for the commit.
+ */
 export const UNAWAITED_ADVICE =
   'An await is probably missing. Await that work before the method returns, or start it after the commit, with ' +
   'afterCommit(() => …). If it must also run after a rollback, start it in outsideLocks(() => …)';
@@ -16,7 +20,7 @@ export const UNAWAITED_ADVICE =
 /** What a {@link SavepointStack} needs of its transaction. */
 interface Owner {
   readonly link: Link;
-  /** For messages. */
+  /** What messages call the transaction. */
   readonly name: string;
   readonly wording: Wording;
   fail(cause: Error): void;
@@ -25,8 +29,8 @@ interface Owner {
 }
 
 /**
- * Begins and ends the savepoints of one transaction in the database. `Transaction` decides when: the caller of each method has the
- * connection.
+ * Begins and ends the savepoints of one transaction in the database. `Transaction` decides when, so the caller of each method already has
+ * the connection.
  */
 export class SavepointStack {
   private count = 0;
@@ -36,7 +40,7 @@ export class SavepointStack {
     private readonly queue: ConnectionQueue,
   ) {}
 
-  /** @param parent - the level whose code begins it */
+  /** @param parent - the level whose code begins the savepoint */
   async begin(parent: Level, isManual: boolean, make = this.nextMaker()): Promise<Level> {
     const level = new Level(parent, this.queue.top, isManual);
     level.call = holderAround(currentFrame());
@@ -67,7 +71,10 @@ export class SavepointStack {
     });
   }
 
-  /** Rolls back a level and those inside it. Never rejects: if they can't be undone alone, the whole transaction fails. */
+  /**
+   * Rolls back a savepoint and all savepoints inside it. Never rejects: if the rollback fails, or would also undo the work of other code,
+   * the whole transaction fails.
+   */
   async rollBack(level: Level, error: unknown): Promise<void> {
     const { owner, queue } = this;
     const { savepoints } = queue;
@@ -91,8 +98,8 @@ export class SavepointStack {
   }
 
   /**
-   * Runs a late read of a savepoint that was rolled back. It may write through a function, so it gets a savepoint that is rolled back
-   * too. Only PostgreSQL can also make that read-only.
+   * Runs a read that code sends after its savepoint was rolled back. The read may write through a function, as in `SELECT create_order()`.
+   * So it gets a savepoint of its own, which is rolled back too. Only PostgreSQL can also make that savepoint read-only.
    */
   async withoutWrites<T>(read: () => Promise<T>): Promise<T> {
     const { owner } = this;
@@ -106,7 +113,7 @@ export class SavepointStack {
     }
   }
 
-  /** The functions of the database that may write. Its source remembers the answer. */
+  /** Queries the database for the stored functions that may write. The transaction's source remembers the list. */
   async askFunctions(): Promise<readonly string[]> {
     const { link } = this.owner;
     if (link.family === undefined) return [];
@@ -124,7 +131,7 @@ export class SavepointStack {
     );
   }
 
-  /** The commit has waited in vain for the newest savepoint, which has only read. */
+  /** Called when the commit has timed out waiting for the newest savepoint, and that savepoint has only read. */
   warnOfOpenSavepoint(): void {
     const { link, wording } = this.owner;
     const { call, isManual } = this.queue.top;

@@ -1,20 +1,23 @@
-/** How a savepoint is made and ended: by statements of the library, or by the client's own nested transaction. */
+/** The two ways to begin and end a savepoint: by SQL of the library, or by the client's own nested transaction. */
 import { AsyncResource } from 'node:async_hooks';
 import { currentFrame, runAt } from '../../core/call-tree/frames.js';
 
-/** An open savepoint. The caller of `release` and `rollBack` has the connection. */
+/** An open savepoint. The caller of `release` and `rollBack` already has the connection. */
 export interface Savepoint {
-  /** Whether the client ends it. Then it counts as rolled back after a failed release, and is rolled back before the one around it. */
+  /**
+   * Whether the savepoint is a nested transaction of the client. Such a savepoint counts as rolled back if its release fails. It must also
+   * be rolled back by itself, before the savepoint around it is.
+   */
   readonly isOfClient: boolean;
   /** Runs the work of the savepoint. */
   enter<T>(work: () => T): T;
   release(result?: unknown): Promise<unknown>;
   rollBack(error: unknown): Promise<unknown>;
-  /** What its caller gets, after its work has failed with this error. */
+  /** What the caller of the nested transaction gets, after the transaction's work has failed with this error. */
   answer(error: unknown): Promise<unknown>;
 }
 
-/** @param staysAfterRollback - whether a rollback leaves it unreleased, as TypeORM's does */
+/** @param staysAfterRollback - whether a rollback sends only ROLLBACK TO and no RELEASE, as TypeORM's rollback does */
 export async function savepointBySql(
   send: (sql: string) => Promise<unknown> | undefined,
   name: string,
@@ -35,10 +38,11 @@ export async function savepointBySql(
 }
 
 /**
- * Lets a client run its nested transaction around a callback that waits, so that the client sends its statements only while the
- * savepoint has the connection. If the whole transaction ends first, the callback never ends, and the client sends nothing more.
+ * Begins a savepoint by the client's own nested transaction, such as `tx.transaction(callback)`. The client gets a callback that only waits
+ * until `release` or `rollBack` is called. So the client sends its statements only while the savepoint has the connection. If the whole
+ * transaction ends first, the callback never ends, and the client sends nothing more.
  *
- * @param onEarlyEnd - called if the client ends it before the callback has ended, because the application has told it so
+ * @param onEarlyEnd - called if the client ends the savepoint while the callback still waits, as when the application calls `tx.rollback()`
  */
 export function savepointByClient(
   nest: (callback: () => Promise<unknown>) => PromiseLike<unknown>,
@@ -48,7 +52,8 @@ export function savepointByClient(
   return new Promise((opened, failed) => {
     const callback = (): Promise<unknown> =>
       new Promise((resolve, reject) => {
-        // The client may keep its transaction or a trace in the async context of the callback.
+        // The client may keep its transaction or a trace in the async context of the callback, so the savepoint's work runs in that
+        // context.
         const context = new AsyncResource('Savepoint');
         let rollback: { readonly error: unknown } | undefined;
         opened({

@@ -1,7 +1,11 @@
+/**
+ * Marks **internal statements**: those of the library, and those with which a client begins and ends a savepoint. They pass the same
+ * patched methods as the application's queries. But they already have the connection, so the gate must not queue them again.
+ */
 import { currentFrame, runAt, type Frame } from '../../core/call-tree/frames.js';
 import type { Level } from './level.js';
 
-/** The place of statements that have the connection already: those of the library, and those that begin and end a savepoint. */
+/** The frame around internal statements. `savepoint` is set if they begin or end that savepoint. */
 interface OwnFrame extends Frame {
   readonly isOwn: true;
   readonly savepoint: Level | undefined;
@@ -17,7 +21,7 @@ export function ownFrame(): OwnFrame | undefined {
   return frame !== undefined && 'isOwn' in frame ? (frame as OwnFrame) : undefined;
 }
 
-/** Whether the running code sends a statement that has the connection, so that the end of its transaction waits for it. */
+/** Whether the running code is part of a statement that has the connection. The end of the transaction waits for such code. */
 export function hasConnection(): boolean {
   const node = currentFrame()?.node;
   return ownFrame() !== undefined || (node?.kind === 'step' && !node.isOver);

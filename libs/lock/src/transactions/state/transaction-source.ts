@@ -1,3 +1,4 @@
+/** What the library remembers about one data source across its transactions: its pool, its catalog, and the wording of its messages. */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '../../utils/logger.js';
 import { missingMembersText } from '../../utils/private-members.js';
@@ -5,17 +6,17 @@ import type { SqlFamily } from '../../sql/statements.js';
 import { askTenantCatalog, TenantCatalog } from '../../sql/tenant-catalog.js';
 import { PoolWatch } from './pool-monitor.js';
 
-/** The words of one ORM in messages that all ORMs share, so that none gets the advice of another. */
+/** The phrases that one ORM puts into messages that all ORMs share, so that a user of Knex gets no advice for TypeORM. */
 export interface Wording {
-  /** What a query is sent through to run in a certain transaction. */
+  /** What the ORM calls the object through which a query runs in a certain transaction. */
   readonly handle: string;
-  /** A manual nested transaction. */
+  /** What the ORM calls a nested transaction without a callback. */
   readonly manual: string;
-  /** The advice to give such a transaction a callback. */
+  /** The advice to give a manual transaction a callback. */
   readonly useCallback: string;
-  /** A sentence on how the ORM begins a second transaction unasked, with the remedy. */
+  /** A sentence on how the ORM may begin a second transaction by itself, with the remedy. */
   readonly secondTransaction?: string;
-  /** What a query is sent through to join the transaction of a call, unless that is the injected client. */
+  /** What a query must be sent through to join the transaction of a call. Undefined if that is the injected client. */
   readonly joining?: string;
 }
 
@@ -27,36 +28,44 @@ export const PLAIN_WORDING: Wording = {
 
 const CATALOG_LIFE_MS = 10_000;
 
-/** After this time, one more call asks. The connection of the first may hang, or wait for a table that another call has locked. */
+/**
+ * How long calls wait for another call's query of the tenant catalog. After this time, one more call sends the query, because the first
+ * call's connection may hang, or wait for a table that another call has locked.
+ */
 const SHARED_QUESTION_MS = 3_000;
 
 /** What the library remembers of one data source or transaction host. Each data layer adds its own members. */
 export class TransactionSource {
-  /** The views that a locking read can't get current rows from. Undefined until `Snapshot` has asked the database. */
+  /** The views and routines that return rows of the snapshot even to a locking read. Undefined until `Snapshot` has queried them. */
   closedViews: readonly string[] | undefined;
-  /** The functions that may write. Undefined until the database was asked. */
+  /** The stored functions that may write. Undefined until the database was queried for them. */
   functions: readonly string[] | undefined;
-  /** Whether a start hook has set a tenant in a transaction with nested calls. */
+  /** Whether a start hook on this data source has ever set a tenant, in a transaction with nested calls. */
   hasTenantHook = false;
-  /** What all forms of its client share, if their writes beside a call's transaction are refused. */
+  /**
+   * An object that the data layer's client shares with all its copies, such as Knex's logger. By that object, `stray-writes.ts` recognizes
+   * a write of this client outside a call's transaction. Undefined if such writes are not rejected.
+   */
   client: object | undefined;
   readonly pool = new PoolWatch();
   wording = PLAIN_WORDING;
-  /** Warnings name methods, never keys, so there are few. */
+  /** The warnings that were logged. The set stays small, because warnings name methods, never keys. */
   private readonly warnings = new Set<string>();
   private tenants: { readonly catalog: TenantCatalog; readonly until: number } | undefined;
-  /** Resolves when the next call may ask. */
+  /** Set while one call queries the tenant catalog. Resolves when another call may send that query. */
   private asking: Promise<unknown> | undefined;
 
-  /** Whether the client shows the running code no transaction, though the code may be inside one. */
+  /** Whether the client shows the running code no transaction, although the code's frames may be inside one. */
   get isSuspended(): boolean {
     return false;
   }
 
   /**
-   * One call asks for all. It asks again after a while, because a migration may add a policy. A large catalog is kept longer, so that it costs a thousandth of the time.
+   * Which settings choose rows in this database. One call queries the catalog, and all other calls share the result. The result expires,
+   * because a migration may add a policy. A catalog that is slow to query is kept longer, so that its queries cost a thousandth of the
+   * time.
    *
-   * @param send - undefined if the database must not be asked now
+   * @param send - undefined if the database must not be queried at this moment
    */
   async tenantCatalog(family: SqlFamily, send?: (sql: string) => Promise<unknown>): Promise<TenantCatalog> {
     const isOld = (): boolean => (this.tenants?.until ?? 0) <= performance.now();
@@ -83,7 +92,11 @@ export class TransactionSource {
     new Logger('DistributedLock').warn(warning);
   }
 
-  /** Does nothing if no private member is missing. `loss`: a sentence that says what doesn't work without them. */
+  /**
+   * Warns that an ORM lacks private members that the library uses. Does nothing if `missing` is empty.
+   *
+   * @param loss - a sentence that says what doesn't work without those members
+   */
   warnOfMissing(packageName: string, missing: readonly string[], loss: string): void {
     if (missing.length > 0) this.warnOnce(missingMembersText(packageName, missing, loss));
   }

@@ -1,19 +1,21 @@
 /**
- * This folder has the rules for work inside a database transaction with locks. They are the same for every ORM and database.
+ * This folder has the rules for work inside a database transaction with locks. The rules are the same for every ORM and database.
  *
  * - A `Transaction` waits for the work that has begun in it (`pending-work.ts`), and decides what becomes of later work (this file).
- * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest has the connection (`connection-queue.ts`).
- * - A **savepoint** is made as its client makes it (`savepoint.ts`, `savepoint-stack.ts`).
+ * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest level has the connection (`connection-queue.ts`).
+ * - A **savepoint** is begun by the library's SQL, or by the client's own nested transaction (`savepoint.ts`, `savepoint-stack.ts`). A
+ *   **manual** savepoint is one that the application begins without a callback, as with `runner.startTransaction()`.
  * - A **handle** is the client's object for a level: a `tx` or a manager.
- * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). Its **source** is the data source or
- *   transaction host that it was begun on (`transaction-source.ts`).
+ * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). The **source** is the data source or
+ *   transaction host that the transaction was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
- * - Its **ending** commits it or rolls it back, and decides what a failed statement means (`ending.ts`, `failures.ts`).
- * - A **fence** is a lock's token in the lock table. It makes the database refuse a holder that has lost its lock (`fences.ts`).
+ * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`ending.ts`, `failures.ts`).
+ * - A **fence** is a lock's token in the lock table. It makes the database reject a holder that has lost its lock (`fences.ts`).
+ * - **Late work** is a query or call that arrives after its level has ended, usually because an `await` is missing.
  * - `transaction-coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
  *
- * In this file, read the way of a query first: `query`, `serve`. Then that of a savepoint: `begin`, `release`, `undo`. Then that of the
- * commit: `settle`, `seal`, `end`.
+ * In this file, first follow a query: `query`, `dispatch`. Then follow a savepoint: `begin`, `release`, `undo`. Then follow the commit:
+ * `settle`, `seal`, `end`.
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
@@ -50,30 +52,36 @@ import { SavepointStack, UNAWAITED_ADVICE } from './savepoint-stack.js';
 import { PLAIN_WORDING, type TransactionSource, type Wording } from './transaction-source.js';
 import { Latch } from '../../utils/promises.js';
 
-/** Read at load, so that the fake timers of a test don't stop every commit. */
+/** The function is saved when this module loads, so that the fake timers of a test don't stop every commit. */
 const nextImmediate = setImmediate;
 
 const DONE = Promise.resolve();
 
-/** How long work that can't run in a transaction waits for its end, in case the transaction's code doesn't await that work. */
+/**
+ * Some work can't run inside a transaction, and waits for the transaction's end. The wait is limited to this time, because the
+ * transaction's code may itself be awaiting that work.
+ */
 const MAX_END_WAIT_MS = 1_000;
 
-/** The place of code in a transaction. */
+/** The frame of code that runs inside a transaction or savepoint. */
 export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
   readonly transaction: Transaction;
-  /** Whether all queries of the source run in it. In the application's own transaction, only those of a transactional call do. */
+  /**
+   * Whether every query on the data source runs in this transaction, even the query of an injected repository. That is true inside a
+   * transactional call, also if the call has joined a transaction that the application has begun.
+   */
   readonly joinsAllQueries: boolean;
 }
 
 interface SavepointOptions {
   readonly joinsAllQueries?: boolean;
   readonly isManual?: boolean;
-  /** By default, its link decides. */
+  /** Begins the savepoint in the database. By default, the transaction's link decides how. */
   readonly make?: SavepointMaker;
 }
 
-/** The innermost level around the running code that is not over: of one source, or of any. */
+/** The innermost level around the running code that is not over. With a `source`, only the levels of that data source count. */
 export function levelAround(source?: TransactionSource, innermost = currentFrame()): LevelFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (!isLevelFrame(frame) || frame.node.isOver) continue;
@@ -82,7 +90,7 @@ export function levelAround(source?: TransactionSource, innermost = currentFrame
   return undefined;
 }
 
-/** All such levels, the innermost first. */
+/** All levels around the running code that are not over, the innermost first. With a `source`, only those of that data source. */
 export function levelsAround(source?: TransactionSource): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
   for (
@@ -94,7 +102,7 @@ export function levelsAround(source?: TransactionSource): readonly LevelFrame[] 
   return levels;
 }
 
-/** Whether the running code is inside a locked call, or its innermost transaction is open and has a lock. */
+/** Whether the running code is inside a locked call, or the innermost transaction around the code is open and has a lock. */
 export function isInsideLock(): boolean {
   if (holderAround(currentFrame()) !== undefined) return true;
   const transaction = levelAround()?.transaction;
@@ -109,47 +117,51 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  * A database transaction that has locks or may get some, whichever library has its connection.
  *
  *     open ── settle, seal ──► ending ──► committed: later work begins afresh
- *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes are refused
+ *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes reject
  *
- * Reads are refused too, while `Ending.refusesReads`.
+ * Later reads reject too, as long as `Ending.refusesReads` says so.
  *
- * Three questions differ in how near a lock is:
+ * Three members tell how closely the transaction is tied to a lock. Each includes the one before it:
  *
- * - {@link hasLocks}: a call inside it has wanted one.
- * - {@link isUnderLock}: that, or it was begun inside one.
- * - {@link hasRules}: that, or the running code holds one. Then those rules for late work hold, and its queue admits one query at a time.
+ * - {@link hasLocks}: a call inside the transaction has requested a lock.
+ * - {@link isUnderLock}: or the transaction was begun inside a locked call.
+ * - {@link hasLateWorkRules}: or the running code holds a lock. Then the rules of the diagram apply to late work, and the queue admits one
+ *   query at a time.
  *
- * Without any lock, it only makes other work and the commit wait for an open savepoint.
+ * If no lock is involved, this class only makes other work and the commit wait for an open savepoint.
  */
 export class Transaction implements TransactionScope {
   private readonly queue: ConnectionQueue;
   /** The transaction itself, as the level around all its savepoints. */
   readonly root: Level;
   readonly begunAt = performance.now();
-  /** The key of its first lock, for messages. */
+  /** The key of the first lock in the transaction, for messages. */
   firstKey: string | undefined;
-  /** The first call inside it that has wanted a lock, for messages. */
+  /** The name of the first call that has requested a lock in the transaction, for messages. */
   firstLabel?: string;
-  /** The cause of {@link fail}, such as a lost lock. Undefined if its own work has thrown. */
+  /** The error that {@link fail} was called with, such as a lost lock. Undefined if the rollback came because the work has thrown. */
   failure: Error | undefined;
-  /** The calls of `acquire()` that have a lock in it. Their code runs outside their frames. */
+  /**
+   * The calls of `acquire()` that hold a lock in this transaction. They are listed here because no frame shows them: the code after
+   * `await locks.acquire(key)` runs in the frame of its caller.
+   */
   readonly acquiredCalls = new Set<HoldingCall>();
-  /** Whether the application has sent more than plain reads in it. A function that a SELECT calls may write. */
+  /** Whether the application has sent more than plain reads in the transaction. A function that a SELECT calls may write. */
   mayHaveWritten = false;
   private state: 'open' | 'ending' | 'committed' | 'undone' = 'open';
   private readonly outcomeKnown = new Latch<void>();
   private pendingWork: PendingWork | undefined;
-  /** Each fails the transaction if a lock is lost. The commit runs them, because a timer may be late. */
+  /** Each function fails the transaction if a lock is lost. The commit runs them all, because the timer that reports a loss may be late. */
   private checks: Set<() => void> | undefined;
   private cleanUps: (() => Promise<void> | void)[] | undefined;
   /** Wakes {@link settle} and {@link drain}. */
   private changed: Latch<void> | undefined;
-  /** Whether no work has begun since {@link settle} last found none. */
+  /** Whether no work has begun since {@link settle} last found the transaction idle. */
   private isSettled = false;
   private settlingSince: number | undefined;
   private savepointStack: SavepointStack | undefined;
   private askingFunctions: Promise<readonly string[]> | undefined;
-  /** Whether it has a level that `isOrphan`. */
+  /** Whether one of the transaction's savepoints was rolled back from outside while its code still ran: see `Level.isOrphan`. */
   private hasOrphans = false;
   private ownEnding: Ending | undefined;
   private cleaningUp: Promise<void> | undefined;
@@ -177,12 +189,12 @@ export class Transaction implements TransactionScope {
     return (this.pendingWork ??= new PendingWork(() => this.wake()));
   }
 
-  /** Made on demand, because most transactions without a lock need none. */
+  /** Commits or rolls back the transaction. The object is created on demand, because most transactions without a lock never need it. */
   get ending(): Ending {
     return (this.ownEnding ??= new Ending(this));
   }
 
-  /** Whether the server has ended it, unasked. */
+  /** Whether the database server has ended the transaction by itself, as after a deadlock or a broken connection. */
   get isLost(): boolean {
     return this.ownEnding?.loss !== undefined;
   }
@@ -195,19 +207,22 @@ export class Transaction implements TransactionScope {
     return this.link.isOfTest === true;
   }
 
-  /** False in an application's transaction until a call wants a lock in it. */
+  /** In a transaction that the application has begun, this is false until a call inside the transaction requests a lock. */
   get hasLocks(): boolean {
     return this.firstKey !== undefined;
   }
 
-  /** Whether it has a lock, or was begun inside one. */
+  /** Whether the transaction has a lock, or was begun inside a locked call. */
   get isUnderLock(): boolean {
     return this.hasLocks || this.isBegunInLock;
   }
 
   /**
-   * Whether the rules for late work hold for the running code in a level. Without a lock, its late work is left to the client.
-   * Exception: the library has failed the transaction, or the level `isCutOff`. The rest of its work would be stored by itself.
+   * Whether the library decides what becomes of the running code's late work in a level. If no lock is involved, late work is left to the
+   * database client, as it is without the library.
+   *
+   * There are two exceptions: the library has failed the transaction, or the level `isCutOff`. The code then goes on without knowing of the
+   * rollback, and the rest of its writes would be stored without the earlier ones.
    */
   hasRules(level = this.level): boolean {
     return (
@@ -219,16 +234,16 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether the running code may write no more in a level.
+   * Whether writes of the running code must reject, because their level was rolled back.
    *
-   * Otherwise, if a debit failed in a `Promise.all`, the credit would be stored alone after the rollback. New transactional calls are
-   * refused for the same reason.
+   * In `Promise.all([debit(), credit()])`, a failed debit rolls the transaction back while the credit still runs. Without this rule, the
+   * credit would be stored alone. New transactional calls reject for the same reason.
    */
   refusesWrites(level = this.level): boolean {
     return level.isUndone && this.hasRules(level);
   }
 
-  /** A call wants a lock in it. */
+  /** Records that a call requests a lock in this transaction. From then on, the transaction {@link hasLocks}. */
   noteKey(key: string): void {
     this.firstKey ??= key;
   }
@@ -250,26 +265,30 @@ export class Transaction implements TransactionScope {
     return this.cleaningUp !== undefined;
   }
 
+  /**
+   * Milliseconds since the transaction's last query, for the warning about a method that hangs on a query outside its transaction.
+   * Undefined if the transaction is not open, or the library would see that outside query.
+   */
   get stalledFor(): number | undefined {
     if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
-    // The waits for a lock and of a second manual savepoint have warnings of their own.
+    // A wait for a lock, or of one manual savepoint for another, doesn't count as a stall, because each has a warning of its own.
     const waitsForLock = [...(this.root.waits ?? [])].some(({ atStore }) => atStore !== undefined);
     return this.isBusy || waitsForLock || this.queue.hasSecondManual
       ? 0
       : performance.now() - (this.root.activeAt ?? this.begunAt);
   }
 
-  /** Whether a statement or stream has its connection. */
+  /** Whether a statement or stream is using the transaction's connection. */
   get isBusy(): boolean {
     return this.queue.isBusy;
   }
 
-  /** Whether work of the application waits for its connection. */
+  /** Whether work of the application waits for the transaction's connection. */
   get hasWaitingWork(): boolean {
     return this.queue.hasWaitingWork;
   }
 
-  /** The level that has the connection: its newest savepoint, or else the root. */
+  /** The level that has the connection: the newest open savepoint, or else the root. */
   get newestLevel(): Level {
     return this.queue.top;
   }
@@ -282,7 +301,7 @@ export class Transaction implements TransactionScope {
     return this.outcomeKnown.promise;
   }
 
-  /** The place of the running code in this transaction, if it is inside. */
+  /** The innermost frame of this transaction around the running code. Undefined if the code runs outside the transaction. */
   get frame(): LevelFrame | undefined {
     for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
       if (isLevelFrame(frame) && frame.transaction === this) return frame;
@@ -294,7 +313,7 @@ export class Transaction implements TransactionScope {
     return this.frame?.node ?? this.root;
   }
 
-  /** Whether it is open, and the innermost call around the running code has begun it. */
+  /** Whether the transaction is open, and was begun by the innermost locked call around the running code. */
   get isOfRunningCall(): boolean {
     return (
       this.isOpen &&
@@ -304,7 +323,7 @@ export class Transaction implements TransactionScope {
     );
   }
 
-  /** Runs work in a level: by default in that of the running code. */
+  /** Runs work in a new frame of a level. By default, that is the level which the running code is already in, or else the root. */
   enter<T>(work: () => T, joinsAllQueries = false, wanted?: Level): T {
     const around = this.frame;
     const level = wanted ?? around?.node ?? this.root;
@@ -318,8 +337,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs a query that has passed the gate, when the connection is free. After the end of the transaction, it runs `late`. A write
-   * is refused where it {@link refusesWrites}.
+   * Runs a query that has passed the gate. It calls `inside` when the connection is free, or `late` if the transaction has ended first. A
+   * write rejects if its level was rolled back: see {@link refusesWrites}.
    */
   query<T>(
     statement: Statement,
@@ -343,13 +362,14 @@ export class Transaction implements TransactionScope {
     };
     const noted = (slot: Slot): Promise<T> => {
       if (slot.isFlushed) return inside(slot);
-      // A read after a rollback may call a function that writes, as in `SELECT create_order()`, which must not be stored. Outside the
-      // transaction, that read fails. On MySQL and MariaDB, it may seem to succeed if only a savepoint was rolled back, but its writes are
-      // undone.
+      // The code of a rolled-back savepoint may still send `SELECT create_order()`, which looks like a read. The function's writes must not
+      // be stored, so the read gets a savepoint that is rolled back too. On PostgreSQL the read then fails, as it does after the whole
+      // transaction. On MySQL and MariaDB it may seem to succeed, but its writes are undone.
       if (typeof statement === 'string' && this.refusesWrites(level))
         return this.stack.withoutWrites(() => inside(slot));
-      // If a repository has read rows that `runner.startTransaction()` then rolled back, the library has only warned. A write to that table
-      // could store those values, so the call fails now. Both checks can miss rows that a function wrote inside a `SELECT`.
+      // A method calls `runner.startTransaction()`, updates a row, reads the row through a repository, and rolls the runner back. So far,
+      // the library has only warned. If the method goes on to write to that table, it could store the rolled-back values, so the call fails
+      // here. Both checks can miss rows that a function wrote inside a `SELECT`.
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         const { manual, useCallback, handle } = this.wording;
         this.fail(
@@ -368,7 +388,10 @@ export class Transaction implements TransactionScope {
     return this.dispatch(request, noted, late);
   }
 
-  /** A read that waits for the savepoint of other code waits like a write, unless the database knows none of its functions. */
+  /**
+   * A read such as `SELECT create_order()` waits for the savepoint of other code. The function may write, so the read must wait as long as
+   * a write does. The read counts as plain once the database's list of writing functions shows that it calls none of them.
+   */
   private classifyRead(request: ConnectionRequest, sql: string): void {
     const known = this.link.source?.functions;
     request.mayWrite = known === undefined || mayCall(sql, known);
@@ -378,15 +401,15 @@ export class Transaction implements TransactionScope {
       .catch(() => undefined);
   }
 
-  /** The functions of the database that may write. Asks once. */
+  /** Lists the stored functions of the database that may write. The database is queried once per transaction. */
   askFunctions(): Promise<readonly string[]> {
     return (this.askingFunctions ??= this.sendFirst(() => this.stack.askFunctions()));
   }
 
   /**
-   * Notes that the running code may write, through a client whose queries the library can't see.
+   * Records that the running code may write, through a client whose queries the library can't see.
    *
-   * @throws its level was rolled back.
+   * @throws the level of the running code was rolled back.
    */
   noteUnseenWrite(): void {
     const { level } = this;
@@ -404,15 +427,15 @@ export class Transaction implements TransactionScope {
     );
   }
 
-  /** Sends statements of the library, such as those that take a lock, like a query of the running code. */
+  /** Sends statements of the library, such as those that take a lock. They wait for the connection as a query of the running code does. */
   sendQueued<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = { purpose: 'lock', level: this.level, frame: currentFrame() };
     return this.dispatch(request, send, () => Promise.reject(this.refusal()));
   }
 
   /**
-   * Sends statements that change no data, such as a renewal, as soon as the connection is free. The COMMIT follows one that is running.
-   * One that is still queued at {@link seal} rejects.
+   * Sends statements that change no data, such as a lock's renewal, ahead of all waiting queries. If such a statement is running, the
+   * COMMIT waits for it. If the statement is still queued at {@link seal}, it rejects.
    */
   sendFirst<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = {
@@ -423,15 +446,18 @@ export class Transaction implements TransactionScope {
     return this.dispatch(request, send, () => Promise.reject(this.refusal()));
   }
 
-  /** Runs a request when the queue admits it, or `late` if the transaction has ended first. Throws instead where it {@link refuses} that. */
+  /**
+   * Calls `inside` when the queue gives the request the connection. If the transaction has ended first, it calls `late` instead, or throws
+   * if the rollback forbids the request: see {@link refuses}.
+   */
   private async dispatch<T>(
     request: ConnectionRequest,
     inside: (slot: Slot) => Promise<T>,
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    // Without a lock, the client runs queries and new savepoints after a rollback too. Decided before the wait, because a savepoint
-    // that was asked for before the rollback belongs to the work that has failed.
+    // If no lock is involved, code may still send queries and begin savepoints after a rollback, as it may without the library. This is
+    // decided before the wait, because a savepoint that was requested before the rollback belongs to the work that has failed.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
     if (this.admits(request, mayBeLate)) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
@@ -439,14 +465,15 @@ export class Transaction implements TransactionScope {
       const slot = entering instanceof Slot ? entering : await entering;
       try {
         if (slot !== undefined && (slot === entering || slot.isFlushed || this.admits(request, mayBeLate))) {
-          // The gate does this for a query.
+          // A lock or a new savepoint needs the tenant settings of its level. For a query, the gate applies them.
           const isOwnWork = purpose === 'lock' || purpose === 'begin' || purpose === 'manual begin';
           const preparing = isOwnWork ? this.link.settings?.apply(level) : undefined;
           if (preparing !== undefined) await preparing;
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } catch (error) {
-        // The statements of a savepoint pass no gate, which would replace the driver's error by the loss.
+        // The lock may be lost while a SAVEPOINT or RELEASE runs. The caller should get the `LockLostError`, not the driver's error. For a
+        // query the gate replaces the error, but these statements pass no gate.
         const isOfSavepoint = purpose === 'begin' || purpose === 'manual begin' || purpose === 'release';
         throw isOfSavepoint && this.hasLocks && this.failure instanceof LockLostError
           ? this.refusal()
@@ -456,26 +483,30 @@ export class Transaction implements TransactionScope {
       }
     }
     if (this.isEnding) await this.decided();
-    // The error of the query that has ended the transaction must come first, also in a `Promise.all`.
+    // In `Promise.all([a, b])`, query a may fail and end the transaction while b waits. The caller must get a's error, so b rejects later.
     if (this.isLost) await nextImmediate();
     if (this.refuses(request, mayBeLate)) throw this.refusal();
     return late();
   }
 
-  /** The commit waits for a running query, and that may await one of its own, as an extension of Prisma does. */
+  /**
+   * Whether a request may still run in the transaction. While the commit waits for a running query, that query may await a further query,
+   * as an extension of Prisma does. The inner query is admitted, or the two would wait for each other.
+   */
   private admits(request: ConnectionRequest, mayBeLate: boolean): boolean {
     const isInTime =
       this.isOpen || (this.isEnding && isQuery(request.purpose) && this.queue.isInsideSlot(request));
     return isInTime && !this.refuses(request, mayBeLate);
   }
 
+  /** Whether a request must reject because its level was rolled back. Reads and rollbacks never do. */
   private refuses({ purpose, level }: ConnectionRequest, mayBeLate: boolean): boolean {
     return (
       purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone)
     );
   }
 
-  /** Makes the commit wait for the nested calls around the running code. */
+  /** Makes the commit wait for the nested locked calls that the running code is inside, in case their callers don't await them. */
   waitForRunningCalls(hasWritten = false): void {
     this.isSettled = false;
     const calls: CallNode[] = [];
@@ -489,13 +520,16 @@ export class Transaction implements TransactionScope {
       if (!call.isDone && !call.isReleasedByCaller) this.pending.addCall(call, hasWritten);
   }
 
-  /** Makes the commit wait for work between its queries, until the returned function is called. */
+  /**
+   * Makes the commit wait for an operation of several queries, such as TypeORM's `save()`, although the connection is idle between those
+   * queries. The operation ends when the returned function is called.
+   */
   waitFor(label: string, hasWritten = false): () => void {
     this.isSettled = false;
     return this.pending.addOperation(label, this.level, hasWritten);
   }
 
-  /** Begins a savepoint. Resolves to undefined if the transaction has ended first. After a rollback it may reject: see {@link refuses}. */
+  /** Begins a savepoint. Resolves to undefined if the transaction has ended first. After a rollback, it may reject: see {@link refuses}. */
   begin(isManual = false, level = this.level, make?: SavepointMaker): Promise<Level | undefined> {
     const request: ConnectionRequest = {
       purpose: isManual ? 'manual begin' : 'begin',
@@ -510,7 +544,7 @@ export class Transaction implements TransactionScope {
     return this.dispatch<Level | undefined>(request, begin, () => Promise.resolve(undefined));
   }
 
-  /** Releases a savepoint, after the queries and savepoints that have begun in it. */
+  /** Releases a savepoint, once the queries and inner savepoints that have begun in it have ended. */
   async release(level: Level, result?: unknown): Promise<void> {
     await nextImmediate();
     this.stopStreams(level);
@@ -533,8 +567,10 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Releases a call's savepoint and begins it again, before the call's own work. While the call waited for its turn at a key, the
-   * call that had the turn may have written in this savepoint, as a guest. A rollback must not undo that.
+   * Releases a call's savepoint and begins it again, just before the call's method runs.
+   *
+   * In `Promise.all([this.sell(1), this.sell(1)])`, the second call may have begun its savepoint before it waits for its turn at the key.
+   * The writes of the first call are then interleaved into that savepoint. If the second call fails, its rollback must not undo them.
    */
   async restart(level: Level): Promise<void> {
     if (level.enclosing === undefined || !level.mayHaveWrites) return;
@@ -547,17 +583,18 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Called when the code of a level has thrown. Waits until its un-awaited queries have ended, for {@link MAX_QUERY_LOOP_MS} at most.
+   * Called when the code of a level has thrown. Waits until the level's un-awaited queries have ended, for {@link MAX_QUERY_LOOP_MS} at
+   * most.
    *
-   * In `void audits.save(entry); throw new BadRequestException()`, the rollback would refuse the INSERT of that `save()`. Its rejection
-   * has no handler, and would end the process. Without a lock, the rollback is left to the client.
+   * In `void audits.save(entry); throw new BadRequestException()`, the INSERT of that `save()` would reject after the rollback. The
+   * rejection has no handler, and would end the process. If no lock is involved, the rollback is left to the client.
    */
   async beforeRollback(level: Level): Promise<void> {
     if (!this.isUnderLock) return;
     const deadline = performance.now() + MAX_QUERY_LOOP_MS;
     level.isFailing = true;
     while (this.isOpen && !level.isUndone) {
-      // Twice, because a nested savepoint lets one pass go by before it asks for its release.
+      // Waits for two ticks, because an inner savepoint lets one tick go by before it requests its RELEASE.
       await nextImmediate().then(() => nextImmediate());
       this.stopStreams(level);
       const left = deadline - performance.now();
@@ -567,7 +604,7 @@ export class Transaction implements TransactionScope {
     level.isFailing = false;
   }
 
-  /** Rolls back a savepoint. Never rejects: if it can't be undone alone, the whole transaction fails. */
+  /** Rolls back a savepoint. Never rejects: if the rollback would also undo the work of other code, the whole transaction fails. */
   async undo(level: Level, error?: unknown): Promise<void> {
     if (level.state !== 'open' || level.isUndone) return;
     this.queue.flush(level);
@@ -586,7 +623,9 @@ export class Transaction implements TransactionScope {
     for (const level of levels) level.isOrphan = this.hasOrphans = true;
   }
 
-  /** Runs work in a savepoint, or `afresh` if the transaction has ended first. */
+  /**
+   * Runs work in a new savepoint, and rolls that back if the work throws. If the transaction has ended first, it calls `afresh` instead.
+   */
   async inSavepoint<T>(
     work: (level: Level) => Promise<T>,
     afresh: () => Promise<T>,
@@ -594,7 +633,8 @@ export class Transaction implements TransactionScope {
   ): Promise<T> {
     const level = await this.begin(isManual, this.level, make);
     if (level?.savepoint === undefined) return afresh();
-    // A query that the work returns may begin only when it is awaited, and that must happen inside the savepoint.
+    // In `db.transaction((tx) => tx.insert(…))`, the returned query may begin only when it is awaited. `Promise.resolve` starts the query
+    // while the savepoint's frame is still around it.
     const inside = (): Promise<T> => this.enter(() => Promise.resolve(work(level)), joinsAllQueries, level);
     const { savepoint } = level;
     try {
@@ -602,7 +642,7 @@ export class Transaction implements TransactionScope {
       await this.release(level, result);
       return result;
     } catch (error) {
-      // A locked call has waited already, before it let its listeners start.
+      // A locked call needs no second wait: the call has run `beforeRollback` already, before it let its event listeners start.
       if (!joinsAllQueries) await this.beforeRollback(level);
       await this.undo(level, error);
       return savepoint.answer(error) as Promise<T>;
@@ -610,9 +650,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs the method of a transactional call in a level of its own, so that it is undone if it throws.
+   * Runs the method of a transactional call in a level of its own, so that the method's writes are undone if it throws.
    *
-   * If un-awaited work makes the call after the commit, `afresh` takes the lock again, and commits separately.
+   * Un-awaited work may make the call after the transaction has committed. Then `afresh` takes the lock again, and commits separately.
    */
   runCall<T>(
     work: () => Promise<T>,
@@ -645,7 +685,10 @@ export class Transaction implements TransactionScope {
     return this.link.isAmong?.(values);
   }
 
-  /** Whether it ends within {@link MAX_END_WAIT_MS}. If not, it is taken to await the running code. */
+  /**
+   * Resolves to whether the transaction ends within {@link MAX_END_WAIT_MS}. If it doesn't, the caller assumes that the transaction's code
+   * awaits the running code.
+   */
   endsSoon(): Promise<boolean> {
     if (!this.isOpen) return this.decided().then(() => true);
     return new Promise((resolve) => {
@@ -666,7 +709,8 @@ export class Transaction implements TransactionScope {
   }
 
   async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
-    // A manual savepoint has no frame. The code of the call that began it may be inside it, or only run beside it.
+    // A manual savepoint has no frame. So the library can't tell whether the code of the call that began the savepoint runs inside it or
+    // beside it. If such a savepoint is rolled back, the outcome is in doubt.
     const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
     const own = isLevel(node) ? node : this.root;
     const levels = [own, this.root, ...manual];
@@ -674,7 +718,8 @@ export class Transaction implements TransactionScope {
     const [isKept, isCommitted, ...areManualKept] = await Promise.all(
       levels.map(({ ended }) => ended.promise),
     );
-    // A released savepoint is undone with the one around it, which has no frame if MikroORM has begun it.
+    // A savepoint that was released is still undone if the savepoint around it is rolled back. That outer savepoint has no frame if
+    // MikroORM has begun it, so `isUndone` is checked too.
     if (!isKept || !isCommitted || own.isUndone || isRawUndone?.() === true) return 'undone';
     if (!areManualKept.includes(false)) return 'stored';
     const { wording } = this;
@@ -686,9 +731,9 @@ export class Transaction implements TransactionScope {
   /**
    * Fails the transaction when one of the signals aborts, until the returned function is called.
    *
-   * A signal aborts if a lock is lost, or a nested call exceeds its own `holdAtMost`. The whole transaction is then rolled back at once,
-   * and an interrupted query and later writes reject with `LockLostError`. So does the call when its method ends, unless the method has
-   * thrown its own error.
+   * A signal aborts if a lock is lost, or a nested call exceeds its own `holdAtMost`. The whole transaction is then rolled back at once. An
+   * interrupted query and later writes reject with `LockLostError`. The call rejects with that error too when its method ends, unless the
+   * method has thrown an error of its own.
    */
   dependOn(signals: () => readonly AbortSignal[]): () => void {
     const check = (): void => {
@@ -698,7 +743,7 @@ export class Transaction implements TransactionScope {
     const heard = signals();
     const checks = (this.checks ??= new Set());
     for (const signal of heard) {
-      // Any number of nested calls may borrow one lock, and Node warns of more than ten listeners.
+      // Any number of nested calls may borrow one lock, and each listens to the lock's signal. Node would warn of more than ten listeners.
       if (checks.size > 0) setMaxListeners(0, signal);
       signal.addEventListener('abort', check);
     }
@@ -710,18 +755,22 @@ export class Transaction implements TransactionScope {
     };
   }
 
-  /** Adds a clean-up for {@link end}, which starts the last one first. With `releasesBeforeRollback`, that precedes the ROLLBACK. */
+  /**
+   * Adds a function that {@link end} calls, the last one added first. If the link has `releasesBeforeRollback`, the functions are called
+   * before the ROLLBACK is sent.
+   */
   onEnd(cleanUp: () => Promise<void> | void): void {
     (this.cleanUps ??= []).push(cleanUp);
   }
 
   /**
-   * Waits for the work that has begun in it, until a pass of the event loop brings no more, or the time is over
-   * ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}). Returns undefined if no work has begun since the last such wait, and no
-   * savepoint is open.
+   * Before the commit, waits for the un-awaited work that has begun in the transaction. The wait ends when a tick of the event loop brings
+   * no more work, or at a timeout ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}).
+   *
+   * Returns undefined if no work has begun since the last such wait, and no savepoint is open.
    */
   settle(ttl = 0): Promise<void> | undefined {
-    // A locked method may commit the transaction that it was given.
+    // A locked method may itself commit the transaction that it was given. That commit must not wait for the method, which awaits it.
     if (this.hasMembers) for (const call of nodesOf(currentFrame()).filter(isCall)) this.pending.forget(call);
     return this.isSettled && this.queue.top === this.root ? undefined : this.untilSettled(ttl);
   }
@@ -742,14 +791,17 @@ export class Transaction implements TransactionScope {
       const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = (this.pendingWork?.lastProgress() ?? settlingSince) + limit - performance.now();
       if (left <= 0) this.failForListener();
-      // Without a lock, the commit follows the running queries, and waits for no later ones.
+      // If no lock is involved, the COMMIT just follows the running queries, and waits for no later ones.
       this.isSettled = left <= 0 || !(hasParts || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);
     }
     if (queue.top !== queue.root) await this.dropSavepoints();
   }
 
-  /** Without this, the call would succeed, and only the log would tell that its listener's writes were refused. */
+  /**
+   * Fails the transaction if the commit's wait has timed out while an event listener with the same key still runs. Otherwise the call would
+   * succeed, and only the log would tell that the listener's writes were rejected.
+   */
   private failForListener(): void {
     const listener = this.pendingWork?.listener;
     if (listener === undefined) return;
@@ -763,8 +815,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Rolls back the savepoints that are still open after the time for them. Leaves them to {@link abortUnfinishedWork} if one has written, or a
-   * statement of the application still runs. A renewal may be due just then.
+   * Rolls back the savepoints that are still open when the commit's wait has timed out, as after a `return` that skips
+   * `runner.commitTransaction()`. If a savepoint has written, or a statement of the application still runs, the savepoints are left to
+   * {@link abortUnfinishedWork}. A running statement of {@link sendFirst} doesn't count, because a renewal may be due just then.
    */
   private async dropSavepoints(): Promise<void> {
     const { savepoints, running } = this.queue;
@@ -776,7 +829,7 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Takes no more work, because the commit follows. A query may still run: see {@link drain}.
+   * Closes the transaction to new work, because the COMMIT follows. A query may still be running: see {@link drain}.
    *
    * @throws the transaction must be rolled back instead.
    */
@@ -790,13 +843,16 @@ export class Transaction implements TransactionScope {
     this.queue.dismiss();
   }
 
-  /** @throws it has failed, as by the loss of a lock. */
+  /** @throws the transaction has failed, for example because a lock was lost. */
   checkLocks(): void {
     if (this.checks !== undefined) for (const check of this.checks) check();
     if (this.failure !== undefined) throw this.failure;
   }
 
-  /** Ends the wait for calls and savepoints. Fails the transaction if one of them may have written. */
+  /**
+   * Stops waiting for nested calls and open savepoints. If one of them may have written, the transaction fails, because a commit would
+   * store only a part of that work.
+   */
   private abortUnfinishedWork(): void {
     const { savepoints } = this.queue;
     const call = this.pendingWork?.writer;
@@ -812,7 +868,7 @@ export class Transaction implements TransactionScope {
     if (this.isOpen) for (const level of savepoints) level.state = 'undone';
   }
 
-  /** Resolves when no query runs any more. */
+  /** Resolves when no query is running any more. */
   async drain(): Promise<void> {
     while (this.queue.isBusy) {
       this.stopStreams(this.root);
@@ -820,7 +876,10 @@ export class Transaction implements TransactionScope {
     }
   }
 
-  /** For libraries that commit when a callback resolves: runs the work as that callback. Rejects at once after {@link fail}. */
+  /**
+   * For libraries that commit when a callback resolves. Runs the work as that callback, and then waits for un-awaited work. After
+   * {@link fail}, it rejects at once, without waiting for the work.
+   */
   async complete<T>(work: () => Promise<T>): Promise<T> {
     try {
       const running = this.enter(work, this.link.begunBy !== 'application');
@@ -834,12 +893,12 @@ export class Transaction implements TransactionScope {
     }
   }
 
-  /** Takes no more work, because its work has failed. The caller sends the rollback. */
+  /** Closes the transaction to new work, because its code has thrown. The caller sends the ROLLBACK. */
   abandon(): void {
     if (this.isOpen || this.isEnding) this.decide('undone');
   }
 
-  /** Ends it at once, unless its commit is under way. */
+  /** Fails the transaction at once, although its code may still run. Does nothing if the commit is already under way. */
   fail(cause: Error): void {
     if (!this.isOpen) return;
     this.failure = cause;
@@ -849,7 +908,7 @@ export class Transaction implements TransactionScope {
 
   /**
    * Called when the database has committed or rolled back. A link with `releasesBeforeRollback`, such as TypeORM's, has it called before
-   * the ROLLBACK is sent. Runs the clean-ups, which release the locks that were taken inside.
+   * the ROLLBACK is sent. Runs the functions of {@link onEnd}, which release the locks that were taken inside the transaction.
    */
   end(isCommitted: boolean): Promise<void> {
     if (this.isOpen || this.isEnding) this.decide(isCommitted ? 'committed' : 'undone');
@@ -882,7 +941,7 @@ export class Transaction implements TransactionScope {
     this.wake();
   }
 
-  /** The error of work that comes too late. */
+  /** The error for a query or call that arrives after the transaction, or its savepoint, has ended. */
   refusal(): Error {
     const { failure = this.ownEnding?.loss, firstKey: key } = this;
     if (failure instanceof LockLostError) {
@@ -903,7 +962,7 @@ export class Transaction implements TransactionScope {
     return new LockConfigurationError(`The ${this.name} could not be committed: ${reason}.`, { key });
   }
 
-  /** For messages. */
+  /** What error messages call this transaction. */
   get name(): string {
     return this.hasLocks ? `transaction of the lock on "${this.firstKey}"` : 'transaction';
   }
@@ -912,7 +971,7 @@ export class Transaction implements TransactionScope {
     return this.link.source?.wording ?? PLAIN_WORDING;
   }
 
-  /** An unread stream would never end. */
+  /** Closes the open streams of a level. A stream keeps the connection until it is read, and the application may never read it. */
   private stopStreams(level: Level): void {
     for (const { request, stop } of this.queue.running) if (request.level.isInside(level)) stop?.();
   }
@@ -935,16 +994,16 @@ function isLevel(node: TreeNode): node is Level {
 }
 
 /**
- * How long a commit waits for savepoints, queued queries, and the end of the next nested call, unless the `ttl` is longer. Two
- * un-awaited loops of queries get this time, because one of them always has a query in the queue.
+ * How long a commit waits for savepoints, queued queries, and the end of the next nested call, unless the `ttl` is longer. Two parallel
+ * un-awaited loops of queries get this time too, because one of the loops always has a query in the queue.
  */
 const MAX_SETTLE_MS = 10_000;
 
 /**
- * How long a commit or rollback waits for one un-awaited loop of queries. Later queries run outside, or are refused. The query that is
- * running then still delays the COMMIT: see {@link Transaction.drain}.
+ * How long a commit or rollback waits for a single un-awaited loop of queries. The loop's later queries run outside the transaction, or
+ * reject. The query that is running at the timeout still delays the COMMIT: see {@link Transaction.drain}.
  */
 const MAX_QUERY_LOOP_MS = 2_000;
 
-/** How long a running query may delay the rollback of a failed transaction, before it is ended by force. */
+/** How long a running query may delay the rollback of a failed transaction, before the query is ended by force. */
 export const LAST_QUERY_LIMIT_MS = 100;

@@ -1,12 +1,15 @@
 /**
- * Code that chooses its own tenant in a savepoint still has the other settings of the method around it, and one of those may be a bypass:
+ * Code that chooses its own tenant in a savepoint still has the other settings of the method around it. One of those settings may bypass
+ * the row-level security:
  *
  *     await db.query("SET LOCAL app.bypass = 'on'");
  *     await db.transaction((tx) => tx.query("SET LOCAL app.tenant = 'b'").then(() => tx.query('SELECT * FROM invoice')));
  *
- * On a connection of its own, that transaction would see only the rows of b. Clearing the other settings could hide rows in silence, so
- * its query is refused. It could show more, too: a policy may be open to an empty tenant. Only a switch is cleared, if another scope or
- * another branch of a start hook has turned it on.
+ * On a connection of its own, the inner transaction would see only the rows of b. As a savepoint it would see all rows, so its query
+ * rejects. Clearing the inherited settings is no cure. That could hide rows in silence, or show more rows, because a policy may be open to
+ * an empty tenant. Only an on/off switch is cleared, and only if another scope or another branch of a start hook has turned it on.
+ *
+ * `transaction-settings.ts` explains scopes and doubtful savepoints.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { SETTINGS } from '../../sql/connection-settings.js';
@@ -26,7 +29,7 @@ interface Context {
   askCatalog(): Promise<TenantCatalog>;
 }
 
-/** The connection must have the settings of that level. */
+/** The error for a query in this level, if an inherited setting may show it other rows. The connection must have the level's settings. */
 export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
   const { values } = context;
   const chain = chainOf(level);
@@ -69,13 +72,14 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // Doubtful code may rely on its caller's user or tenant, and so may code that only takes a role, or turns a switch on.
+      // Not every change conflicts with an inherited setting. A doubtful savepoint may rely on its caller's user or tenant. The same goes
+      // for code that only takes a role, or turns a switch on.
       const choosers = changed.filter(
         ([chosenName, { isOfHook, value }]) =>
           mayBypass ||
           (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
-      // A scope must not keep its method's bypass, even for the same tenant.
+      // A scope must not keep its method's bypass, even if it sets the same tenant that the method has.
       const isOfMethod = !entry.isOfHook || isLocal(name, entry);
       const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);
@@ -85,7 +89,10 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
   return undefined;
 }
 
-/** A hook may make a setting of the session only once per connection. */
+/**
+ * Whether a setting ends with the transaction, as after `SET LOCAL`. A hook may make a session's setting only once per connection, so the
+ * absence of that setting in a later run of the hook means nothing.
+ */
 function isLocal(name: string, { query }: Entry): boolean {
   return query === undefined || SETTINGS.postgres.localNamesIn(...query).includes(name);
 }

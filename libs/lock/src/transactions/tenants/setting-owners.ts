@@ -1,9 +1,10 @@
 /**
- * Whose settings a statement has. That is the level of the running code, unless it uses the handle of a transaction further out:
+ * Decides whose settings, such as the tenant, a statement runs with. Usually they are those of the running code's level. But the code may
+ * use the handle of a transaction further out:
  *
  *     db.transaction((outer) => db.transaction((inner) => outer.query(…)))
  *
- * Without the lock these are two connections, so that query has the tenant of `outer`.
+ * Without the lock these are two connections, so that query must get the tenant of `outer`.
  */
 import { currentFrame, runInside, type TreeNode } from '../../core/call-tree/frames.js';
 import type { Level } from '../state/level.js';
@@ -11,11 +12,14 @@ import { chainOf } from './setting-values.js';
 
 interface Owner extends TreeNode {
   readonly settingsOf: Level;
-  /** Whether the code is a start hook that runs again for a nested call. */
+  /** Whether the running code is a start hook that runs again for a nested call: see `start-hook-replay.ts`. */
   readonly isStartAgain: boolean;
 }
 
-/** The level of the running code, without the scopes that it has entered since it got this handle. */
+/**
+ * The level whose settings a query through this handle gets. That is the level of the running code, without the scopes (savepoints with
+ * `ownsSettings`) that the code has entered since it got the handle.
+ */
 function ownerThrough(handle: Level, running: Level): Level {
   const chain = chainOf(running);
   const position = chain.indexOf(handle.effective);
@@ -23,7 +27,7 @@ function ownerThrough(handle: Level, running: Level): Level {
   return chain[chain.slice(0, position).findLastIndex(({ ownsSettings }) => ownsSettings) + 1];
 }
 
-/** Runs an operation of a handle. */
+/** Runs an operation of a handle, so that its statements get the settings that belong to the handle. */
 export function throughHandle<T>(handle: Level, running: Level, work: () => T): T {
   if (handle === running) return work();
   const owner = ownerThrough(handle, running);
@@ -34,7 +38,7 @@ export function asStartOf<T>(level: Level, hook: () => T): T {
   return runInside(nodeOf(level, true), hook);
 }
 
-/** Undefined if the running code has the settings of its level. */
+/** The node that gives the running code the settings of another level. Undefined if the code has the settings of its own level. */
 export function ownerAround(): Owner | undefined {
   let found: Owner | undefined;
   for (let frame = currentFrame(); frame && frame.node.kind !== 'transaction'; frame = frame.outer) {

@@ -1,6 +1,9 @@
 /**
- * A start hook may take the tenant from the async context, and a nested call may have another. So a hook that only sets a tenant runs
- * again for that call. What it sets there ends with the call.
+ * Runs a transaction's start hook again for a nested call.
+ *
+ * A **start hook**, such as `onBegin`, may set the tenant that it finds in the async context. A nested call may have another tenant there,
+ * but gets only a savepoint, for which no start hook runs. So a hook that only sets a tenant runs again for the nested call. What the hook
+ * sets then ends with that call.
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { setsConstants, type ChangedNames, type Query } from '../../sql/connection-settings.js';
@@ -22,15 +25,15 @@ interface Context {
   catchUp(): Promise<void>;
 }
 
-/** @param isSure - whether the hooks have set a tenant in this transaction */
+/** @param hasSetTenant - whether the start hooks have set a tenant when this transaction began */
 export type StartHook = (isSure: boolean) => Promise<unknown>;
 
-/** Of one transaction. */
+/** Records what the start hooks of one transaction have done, and runs them again if that is safe. */
 export class RepeatedStart {
-  /** The statements of its start hooks that may have changed a setting. */
+  /** The statements of the start hooks that may have changed a setting. */
   private setters: Query[] | undefined;
   private hasWritten = false;
-  /** Whether they have done more than set constants. */
+  /** Whether the start hooks have done more than set constants, for example read a table or called a function. */
   private hasLooked = false;
 
   constructor(
@@ -42,7 +45,7 @@ export class RepeatedStart {
     return this.setters !== undefined;
   }
 
-  /** Takes each statement of the start hooks, and its query if that may change a setting. */
+  /** Call this with each statement of the start hooks. `setter` is the statement with its parameters, if it may change a setting. */
   note(statement: Statement, setter: Query | undefined): void {
     this.hasWritten ||= effectOf(statement) === 'rows' && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
     this.hasLooked ||=
@@ -51,10 +54,11 @@ export class RepeatedStart {
     (this.setters ??= []).push(setter);
   }
 
-  /** Call it before the method. Resolves to whether the hook has chosen another tenant. */
+  /** Call this before the method of a nested call. Resolves to whether the hook has chosen another tenant for that call. */
   run(hook: StartHook): Promise<boolean> | undefined {
     const { level } = this.link.transaction;
-    // The application's own transaction has its tenant without the lock, too.
+    // A hook that has written rows must not run twice. A call directly inside a transaction of the application needs no replay, because it
+    // would have that transaction's tenant without the lock, too.
     return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
@@ -67,7 +71,10 @@ export class RepeatedStart {
     return transaction.sendQueued(() => this.keepIfNew(level));
   }
 
-  /** The hook may need the rights that it has given up, or refuse a second tenant. What it doesn't set again comes back afterwards. */
+  /**
+   * Empties the role and the custom settings of the hook's first run, before the hook runs again. The hook may need rights that it gave up
+   * in the first run, or throw if a tenant is set already. A setting that the hook doesn't make again comes back afterwards.
+   */
   private async hideFirstRun(level: Level): Promise<void> {
     const { values } = this.context;
     await this.context.catchUp();
@@ -81,7 +88,10 @@ export class RepeatedStart {
     await values.apply(level);
   }
 
-  /** False if the hooks have sent no setter, as they may for a job without a tenant. Undefined if they must not run again. */
+  /**
+   * Resolves to true if the start hooks have set a tenant. Resolves to false if they have changed no setting but might for the nested call,
+   * as in a job without a tenant. Resolves to undefined if the hooks must not run again.
+   */
   private async setsTenant(): Promise<boolean | undefined> {
     const { context, link } = this;
     if (this.setters === undefined)
@@ -90,7 +100,7 @@ export class RepeatedStart {
     for (const query of this.setters) {
       const [names, functions] = [await context.namesOf(query), functionsCalledBy(query[0])];
       const catalog = names.length === 0 && functions.length > 0 ? await context.askCatalog() : undefined;
-      // A stored function that changes no setting may write.
+      // The hook has called a stored function that changes no setting. That function may write, so the hook must not run twice.
       if (functions.some((name) => catalog?.has(name))) return undefined;
       for (const name of names) setsTenant ||= (await context.useOf(name)) !== undefined;
     }
@@ -98,7 +108,10 @@ export class RepeatedStart {
     return setsTenant || undefined;
   }
 
-  /** If the hook has nothing new to say, its settings are dropped, because the caller may have chosen a tenant by hand since. */
+  /**
+   * Keeps the settings of the hook's second run only if they name another tenant than its first run did. Otherwise they are dropped,
+   * because the calling method may have chosen a tenant with its own SQL since, and the nested call must keep that tenant.
+   */
   private async keepIfNew(level: Level): Promise<boolean> {
     const { values } = this.context;
     const [own, around] = [values.ownOf(level), values.viewOf(level.parent ?? level)];
@@ -109,7 +122,8 @@ export class RepeatedStart {
     await values.learn(level, tenants);
     const isNew = tenants.some((name) => {
       const [entry, before] = [own.get(name) ?? {}, hookBehind(around.get(name))];
-      // An empty tenant comes from a callback that has lost its async context.
+      // An empty tenant isn't a new one: it comes from a callback that has lost its async context. But emptying a switch that was on
+      // counts.
       return !isSame(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();
