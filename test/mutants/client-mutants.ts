@@ -29,7 +29,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, takes a lock after an old snapshot',
-    ['transactions/layers/observed-transaction', 'throw oldSnapshot(label, key)', 'void label'],
+    ['transactions/layers/observed-transaction', 'throw oldSnapshotError(label, key)', 'void label'],
     test('watched-clients', 'of Kysely', 'refuses a lock after a read under REPEATABLE READ'),
   ),
   layerThat(

@@ -38,7 +38,7 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
     'takes an unanswered COMMIT for a refused one',
     [
       'transactions/state/ending',
-      "if (damageOf(error, lockedIn) !== 'unknown') return error;",
+      "if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;",
       'return error;',
     ],
     ['MariaDB', 'does not say "rolled back" when the answer to its COMMIT is lost'],
@@ -50,7 +50,7 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
   ),
   endingThat(
     'advises a retry after a caught duplicate key',
-    ['transactions/state/failures', 'return { reason, remedy: RULE_4 };', 'return { reason };'],
+    ['transactions/state/failures', 'return { reason, remedy: CAUGHT_ERROR_ADVICE };', 'return { reason };'],
     ['PostgreSQL', 'follows rule 4 when a method catches a duplicate key and returns'],
   ),
 ];

@@ -27,21 +27,21 @@ const GivenObject = function (object: object): object {
  * The field works as a `WeakMap` does, and is as invisible. But if the values of a `WeakMap` refer to their keys, the garbage collector
  * keeps them for long, which costs each transaction 15 microseconds.
  */
-class Carriers extends GivenObject {
-  #carried: HandleTarget | undefined;
+class HandleRegistry extends GivenObject {
+  #target: HandleTarget | undefined;
 
   static get(handle: object): HandleTarget | undefined {
-    return #carried in handle ? handle.#carried : undefined;
+    return #target in handle ? handle.#target : undefined;
   }
 
-  static set(handle: object, carried: HandleTarget): typeof Carriers {
-    (#carried in handle ? handle : new Carriers(handle)).#carried = carried;
-    return Carriers;
+  static set(handle: object, target: HandleTarget): typeof HandleRegistry {
+    (#target in handle ? handle : new HandleRegistry(handle)).#target = target;
+    return HandleRegistry;
   }
 }
 
 /** The handles of all transactions. A manual transaction, or one that an ORM's hook reports, has no frame, so only its handle shows it. */
-export const handleRegistry = processGlobal('carriers', () => Carriers);
+export const handleRegistry = processGlobal('carriers', () => HandleRegistry);
 
 /** The level in which a query through a handle runs: the handle's savepoint, unless the running code is in a savepoint further inside. */
 export function levelOf({ transaction, savepoint }: HandleTarget): Level {
@@ -52,9 +52,9 @@ export function levelOf({ transaction, savepoint }: HandleTarget): Level {
 }
 
 /** Runs work in the level of a handle ({@link levelOf}), even if the caller has another async context, as the callback of a stream has. */
-export function runInHandleTarget<T>(carried: HandleTarget, work: () => T): T {
-  const { transaction } = carried;
-  const level = levelOf(carried);
+export function runInHandleTarget<T>(target: HandleTarget, work: () => T): T {
+  const { transaction } = target;
+  const level = levelOf(target);
   if (level === transaction.level || level.isOver) return work();
   const isOutside = transaction.frame === undefined && level.frame !== undefined;
   return isOutside ? runAt(level.frame, work) : transaction.enter(work, false, level);
@@ -64,9 +64,9 @@ export function runInHandleTarget<T>(carried: HandleTarget, work: () => T): T {
  * Returns a function that runs work in the level of a handle ({@link levelOf}). Undefined if the running code is in that level already, or
  * if the transaction is over.
  */
-export function placeIn(carried: HandleTarget): Placement | undefined {
-  const { transaction } = carried;
-  const level = levelOf(carried);
+export function placeIn(target: HandleTarget): Placement | undefined {
+  const { transaction } = target;
+  const level = levelOf(target);
   if (level.isOver || transaction.frame?.node === level) return undefined;
   return (work) => transaction.enter(work, false, level);
 }
@@ -74,15 +74,17 @@ export function placeIn(carried: HandleTarget): Placement | undefined {
 /** The open transaction that a locked method is given as an argument. */
 export function findHandleTarget(args: readonly unknown[]): HandleTarget | undefined {
   for (const arg of args) {
-    const carried =
-      typeof arg === 'object' && arg !== null ? (handleRegistry.get(arg) ?? carriedBehind(arg)) : undefined;
-    if (carried?.transaction.isOpen === true) return carried;
+    const target =
+      typeof arg === 'object' && arg !== null
+        ? (handleRegistry.get(arg) ?? targetBehindProxy(arg))
+        : undefined;
+    if (target?.transaction.isOpen === true) return target;
   }
   return undefined;
 }
 
 /** Finds a transaction among the arguments that the library has rolled back, while the application still believes that it is open. */
-export function failedAmong(args: readonly unknown[]): Transaction | undefined {
+export function findFailedTransaction(args: readonly unknown[]): Transaction | undefined {
   return args
     .map((arg) =>
       typeof arg === 'object' && arg !== null ? handleRegistry.get(arg)?.transaction : undefined,
@@ -96,7 +98,7 @@ export function failedAmong(args: readonly unknown[]): Transaction | undefined {
  * A TypeORM manager that is injected as a provider may be a proxy, and a proxy lacks the private field. The manager's query runner leads
  * back to the real manager.
  */
-function carriedBehind(arg: object): HandleTarget | undefined {
+function targetBehindProxy(arg: object): HandleTarget | undefined {
   if (!isProxy(arg)) return undefined;
   return attempt(() => {
     const { manager } = Object(ownValue(arg, 'queryRunner')) as { readonly manager?: object };

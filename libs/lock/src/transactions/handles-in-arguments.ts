@@ -14,10 +14,10 @@ export function findNestedHandles(args: readonly unknown[]): readonly HandleTarg
   const found: HandleTarget[] = [];
   for (const arg of args) {
     for (const value of valuesOf(arg)) {
-      const carried = findHandleTarget([value]);
-      if (carried === undefined || wasLeft(carried.transaction)) continue;
-      const { source } = carried.transaction.link;
-      if (!found.some(({ transaction }) => transaction.link.source === source)) found.push(carried);
+      const target = findHandleTarget([value]);
+      if (target === undefined || wasLeft(target.transaction)) continue;
+      const { source } = target.transaction.link;
+      if (!found.some(({ transaction }) => transaction.link.source === source)) found.push(target);
     }
   }
   return found;

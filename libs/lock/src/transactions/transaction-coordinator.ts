@@ -6,11 +6,11 @@ import type { CallTransactions, Coordinator } from '../core/call/transaction-por
 import type { CallSpec } from '../core/call/call-spec.js';
 import { currentFrame, runAt } from '../core/call-tree/frames.js';
 import { ambientTransactionRunner } from '../core/context/ambient-contexts.js';
-import { findHandleTarget, failedAmong, levelOf, type HandleTarget } from './handle-registry.js';
+import { findHandleTarget, findFailedTransaction, levelOf, type HandleTarget } from './handle-registry.js';
 import { findNestedHandles } from './handles-in-arguments.js';
 import { isLevelFrame } from './state/transaction.js';
 import { TransactionsOfCall } from './transactions-of-call.js';
-import { refusalInUnseen } from './guards/untracked-transactions.js';
+import { refusalInUntracked } from './guards/untracked-transactions.js';
 
 /** Connects the calls of one application to its transactions. */
 export class TransactionCoordinator implements Coordinator {
@@ -39,13 +39,13 @@ export class TransactionCoordinator implements Coordinator {
   ): Promise<T> {
     // The call's argument is a transaction that the library has rolled back, and the caller doesn't know that yet. The call would begin a
     // transaction of its own, and store one part of the work while the caller's part is lost.
-    const failed = call.args && failedAmong(call.args);
+    const failed = call.args && findFailedTransaction(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
     const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
     const found = { isEvent: call.eventSource !== undefined, mayBeUnseen };
     const placement = ambientTransactionRunner(call.args, found);
     const checked = (): Promise<T> => {
-      const refusal = found.mayBeUnseen ? refusalInUnseen(call, defaults) : undefined;
+      const refusal = found.mayBeUnseen ? refusalInUntracked(call, defaults) : undefined;
       return refusal === undefined ? start() : Promise.reject(refusal);
     };
     const placed = placement === undefined ? checked : (): Promise<T> => placement(checked);
@@ -67,8 +67,8 @@ export class TransactionCoordinator implements Coordinator {
 
 function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): readonly HandleTarget[] {
   const { args = [], eventSource, batch } = call;
-  const carried = findHandleTarget(args);
-  if (carried !== undefined) return [carried];
+  const target = findHandleTarget(args);
+  if (target !== undefined) return [target];
   // A transaction inside an argument is not joined by an event's handler, because the sender doesn't wait for the handler. A batch doesn't
   // join it either, because a batch does the work of several callers.
   if (eventSource !== undefined || batch !== undefined) return [];
@@ -77,9 +77,9 @@ function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): 
 }
 
 function enterAll<T>(given: readonly HandleTarget[], start: () => Promise<T>): Promise<T> {
-  const carried = given.at(0);
-  if (carried === undefined) return outsideSuspended(start);
-  return carried.transaction.enter(() => enterAll(given.slice(1), start), false, levelOf(carried));
+  const target = given.at(0);
+  if (target === undefined) return outsideSuspended(start);
+  return target.transaction.enter(() => enterAll(given.slice(1), start), false, levelOf(target));
 }
 
 /**

@@ -24,7 +24,7 @@ import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
  */
 export class TransactionsOfCall implements CallTransactions {
   /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
-  private ofLock: Transaction | undefined;
+  private lockTransaction: Transaction | undefined;
   /** The one stand-in for all of the call's locks that are transactions of a custom strategy. */
   private standIn: Transaction | undefined;
   /** The transactions in which the call's work has run, each with the call's level there. */
@@ -36,7 +36,7 @@ export class TransactionsOfCall implements CallTransactions {
   ) {}
 
   get failure(): Error | undefined {
-    return this.ofLock?.failure;
+    return this.lockTransaction?.failure;
   }
 
   get hasWritten(): boolean {
@@ -89,7 +89,7 @@ export class TransactionsOfCall implements CallTransactions {
     let stopDepending: (() => void) | undefined;
     const runToCommit = async (transaction: Transaction): Promise<T> => {
       // A lost lock must fail the transaction. If the transaction is the call's own lock, `runInLock` has arranged that already.
-      if (transaction !== this.ofLock || transaction === this.standIn)
+      if (transaction !== this.lockTransaction || transaction === this.standIn)
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
       for (const hold of call.holds) hold.transaction = transaction;
@@ -131,9 +131,12 @@ export class TransactionsOfCall implements CallTransactions {
     }
     const transaction = entered ?? (this.standIn ??= this.newStandIn());
     // The transaction notices by itself if its own lock is lost. It must be told if another lock of the call is lost, or `holdAtMost` ends.
-    if (this.ofLock === undefined && (call.holds.length > 1 || call.options.holdAtMost !== undefined))
+    if (
+      this.lockTransaction === undefined &&
+      (call.holds.length > 1 || call.options.holdAtMost !== undefined)
+    )
       transaction.onEnd(transaction.dependOn(() => [call.signal]));
-    this.ofLock ??= transaction;
+    this.lockTransaction ??= transaction;
     const inside = (): Promise<T> => this.runIn(transaction, work);
     return entered === undefined ? transaction.enter(inside, true) : inside();
   }
@@ -144,7 +147,7 @@ export class TransactionsOfCall implements CallTransactions {
   }
 
   settle(): Promise<void> | undefined {
-    return this.ofLock?.settle(this.call.options.ttl);
+    return this.lockTransaction?.settle(this.call.options.ttl);
   }
 
   beforeRollback(): Promise<unknown> | undefined {

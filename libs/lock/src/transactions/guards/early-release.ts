@@ -9,7 +9,7 @@ import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
 import type { Hold } from '../../core/call-tree/hold.js';
 import { isKeptBy } from '../../core/call-tree/reentrancy.js';
 import { levelsAround, type Transaction } from '../state/transaction.js';
-import { askWhichWrite, SURE_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
+import { loadWriteTest, CERTAIN_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
 
 /**
  * The error for such a write. The call and the transaction fail too, because a method that catches the error would go on without the write.
@@ -22,9 +22,13 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
   // A lock ends early if it ends with its call, or with a younger transaction of the application that keeps the lock.
   const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
-    const keeper = first.transaction as Transaction | undefined;
-    if (keeper?.root !== first.owner) return first.owner === call;
-    return keeper.begunBy === 'application' && keeper.begunAt > begunAt && own.isClaimed !== true;
+    const keepingTransaction = first.transaction as Transaction | undefined;
+    if (keepingTransaction?.root !== first.owner) return first.owner === call;
+    return (
+      keepingTransaction.begunBy === 'application' &&
+      keepingTransaction.begunAt > begunAt &&
+      own.isClaimed !== true
+    );
   };
   const call = callsAround().find(
     (each) =>
@@ -47,8 +51,8 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
     for (const { node } of levelsAround()) if (node.call === call) node.refuse(refusal);
     return refusal;
   };
-  if (write === SURE_WRITE) return refuse();
-  return askWhichWrite(sent).then((writes) => (writes(write) ? refuse() : undefined));
+  if (write === CERTAIN_WRITE) return refuse();
+  return loadWriteTest(sent).then((writes) => (writes(write) ? refuse() : undefined));
 }
 
 /**

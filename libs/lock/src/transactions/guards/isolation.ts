@@ -48,12 +48,12 @@ export function refusalOfOldRead(
     return undefined;
   for (const call of callsAround().filter(({ isHolding }) => isHolding)) {
     const key = call.holds.find(({ granted }) => lateKeys.has(granted.key))?.granted.key;
-    if (key !== undefined) return (call.deferredError ??= oldSnapshot(call.label, key));
+    if (key !== undefined) return (call.deferredError ??= oldSnapshotError(call.label, key));
   }
   return undefined;
 }
 
-export function oldSnapshot(label: string, key: string): LockConfigurationError {
+export function oldSnapshotError(label: string, key: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} is inside a transaction with REPEATABLE READ, whose snapshot may lack what the last holder of "${key}" has written. ` +
       "Take the lock first, or begin that transaction with READ COMMITTED. If the call doesn't use it, make the call in outsideLocks().",

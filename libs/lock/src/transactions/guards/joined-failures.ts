@@ -13,7 +13,7 @@ import { askFunctionsIfAllowed, mayCall, mayCallAny } from '../../sql/functions.
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { namesIn } from '../../sql/statements.js';
 import { effectOf } from '../../sql/statement-effects.js';
-import { damageOf, databaseTextOf } from '../state/failures.js';
+import { rollbackExtentOf, databaseTextOf } from '../state/failures.js';
 import type { Transaction } from '../state/transaction.js';
 
 /** The most distinct reads that are remembered. This limits the memory of a transaction that only reads. */
@@ -36,7 +36,7 @@ export class JoinedFailures {
   /** The number of writes that were sent. Counting stops at two: one write may be the failed query, and a second proves a lost write. */
   private writes = 0;
   /** The reads that call a function, and so may have written. Maps each read's text, or the names in it, to how often it was sent. */
-  private readonly doubtfulReads = new Map<string, number>();
+  private readonly possiblyWritingReads = new Map<string, number>();
   private readChars = 0;
   /** The last failed query that may have aborted the transaction. */
   private failure: Failure | undefined;
@@ -56,16 +56,20 @@ export class JoinedFailures {
   }
 
   private countReads(fits: (read: string) => boolean): number {
-    return [...this.doubtfulReads].reduce((sum, [read, count]) => sum + (fits(read) ? count : 0), 0);
+    return [...this.possiblyWritingReads].reduce((sum, [read, count]) => sum + (fits(read) ? count : 0), 0);
   }
 
   noteStatement(statement: Statement): void {
     if (this.writes > 1) return;
     if (isWrite(statement)) this.writes += 1;
-    else if (typeof statement === 'string' && mayCallAny(statement) && this.doubtfulReads.size < MAX_READS) {
+    else if (
+      typeof statement === 'string' &&
+      mayCallAny(statement) &&
+      this.possiblyWritingReads.size < MAX_READS
+    ) {
       this.readChars += statement.length;
       const read = this.readChars > MAX_WHOLE_CHARS ? namesIn(statement, 'postgres') : statement;
-      this.doubtfulReads.set(read, (this.doubtfulReads.get(read) ?? 0) + 1);
+      this.possiblyWritingReads.set(read, (this.possiblyWritingReads.get(read) ?? 0) + 1);
     }
   }
 
@@ -95,7 +99,8 @@ export class JoinedFailures {
     const isRefusal =
       hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
     // A client's own error, as for a wrong argument, aborts nothing. So it must not replace an earlier error of the server.
-    const isHarmless = damageOf(error, 'postgres') === 'unknown' && damageOf(last, 'postgres') === 'level';
+    const isHarmless =
+      rollbackExtentOf(error, 'postgres') === 'unknown' && rollbackExtentOf(last, 'postgres') === 'level';
     if (error !== last && !isRefusal && !isHarmless) this.failure = { error, joined };
   }
 

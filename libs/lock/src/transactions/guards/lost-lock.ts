@@ -9,14 +9,14 @@ import { FIRST_WRITE_REFUSED, LockLostError } from '../../contracts/lock-error.j
 import { callsAround, type HoldingCall } from '../../core/call/holding-call.js';
 import { currentFrame } from '../../core/call-tree/frames.js';
 import {
-  askWhichWrite,
-  SURE_WRITE,
+  loadWriteTest,
+  CERTAIN_WRITE,
   unlessRefused,
   writeOf,
   type Refusal,
   type SentStatement,
 } from './sent-statement.js';
-import { Writes, writesOf } from './write-tracker.js';
+import { WriteTracker, writesOf } from './write-tracker.js';
 
 export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
@@ -27,7 +27,8 @@ export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise
   const write = calls.length === 0 ? undefined : writeOf(sent);
   if (write === undefined) return send();
   return unlessRefused(refusalOf([write], calls, sent), () => {
-    if (joined === undefined) return Writes.sendFor((own ? [own] : calls).map(writesOf), write, sent, send);
+    if (joined === undefined)
+      return WriteTracker.sendFor((own ? [own] : calls).map(writesOf), write, sent, send);
     for (const call of calls) writesOf(call).addJoined(write, joined);
     return send();
   });
@@ -53,7 +54,7 @@ export function commitUnlessFirstWrite<T>(
 function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
   // A strategy may keep its locks in the application's database. Its statements, such as the release, are no writes of the call.
   if (currentFrame()?.isAskingStore === true) return [];
-  return callsAround().filter((call) => !call.isDone && !writesOf(call).isSure(joined));
+  return callsAround().filter((call) => !call.isDone && !writesOf(call).hasCertainWrite(joined));
 }
 
 function refusalOf(
@@ -62,14 +63,14 @@ function refusalOf(
   sent: Omit<SentStatement, 'statement'>,
 ): Refusal {
   const lost = calls.find(
-    (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(SURE_WRITE),
+    (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(CERTAIN_WRITE),
   );
   // A write in the transaction of a transactional call needs no guard: the lost lock fails that call, and rolls it back.
   if (lost === undefined || (sent.joined !== undefined && lost.options.transaction !== false))
     return undefined;
   const earlier = writesOf(lost).all;
-  if (earlier.length === 0 && writes.includes(SURE_WRITE)) return refusalAfter(lost);
-  return askWhichWrite(sent).then((isWrite) =>
+  if (earlier.length === 0 && writes.includes(CERTAIN_WRITE)) return refusalAfter(lost);
+  return loadWriteTest(sent).then((isWrite) =>
     writes.some(isWrite) && !earlier.some(isWrite) ? refusalAfter(lost) : undefined,
   );
 }

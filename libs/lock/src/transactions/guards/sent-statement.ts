@@ -50,7 +50,7 @@ export function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Prom
 }
 
 /** What {@link writeOf} returns for a statement that writes for certain, such as an UPDATE. */
-export const SURE_WRITE = '';
+export const CERTAIN_WRITE = '';
 
 /**
  * Tells whether a statement writes. Returns {@link CERTAIN_WRITE} if it does, and undefined if it doesn't. A statement such as
@@ -61,7 +61,7 @@ export function writeOf({
   family,
 }: Pick<SentStatement, 'statement' | 'family'>): string | undefined {
   const effect = effectOf(statement, family);
-  if (effect === 'rows') return SURE_WRITE;
+  if (effect === 'rows') return CERTAIN_WRITE;
   return effect === 'maybe' && family !== undefined ? namesIn(statement as string, family) : undefined;
 }
 
@@ -69,10 +69,10 @@ export function writeOf({
  * Queries the database for its writing functions. Resolves to a function that tells whether a result of {@link writeOf} is a write. If the
  * database doesn't list its functions, every function counts as writing.
  */
-export async function askWhichWrite({
+export async function loadWriteTest({
   family,
   ask,
 }: Pick<SentStatement, 'family' | 'ask'>): Promise<(write: string) => boolean> {
   const functions = family && ask && (await runAsOwn(() => askFunctionsIfAllowed(family, ask)));
-  return (write) => write === SURE_WRITE || functions === undefined || mayCall(write, functions);
+  return (write) => write === CERTAIN_WRITE || functions === undefined || mayCall(write, functions);
 }

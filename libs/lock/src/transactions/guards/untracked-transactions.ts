@@ -10,7 +10,7 @@ import { levelAround } from '../state/transaction.js';
  * The error for a call that runs in an untracked transaction, or gets one as an argument. Undefined if the call needs no lock of its own
  * until the commit, for example because its lock is shared, or an outer call holds all its keys.
  */
-export function refusalInUnseen(
+export function refusalInUntracked(
   { keys, label, options }: CallSpec,
   defaults?: LockDefaults,
 ): Error | undefined {

@@ -4,11 +4,11 @@
  */
 import { processGlobal } from '../../utils/process-global.js';
 import { statementsOf } from '../../sql/statements.js';
-import { isRefusalOfServer } from '../state/failures.js';
+import { isRejectedByServer } from '../state/failures.js';
 import type { Transaction } from '../state/transaction.js';
-import { SURE_WRITE, type SentStatement } from './sent-statement.js';
+import { CERTAIN_WRITE, type SentStatement } from './sent-statement.js';
 
-export class Writes {
+export class WriteTracker {
   private readonly kept = new Set<string>();
   /** The writes that were sent, and have no response yet. */
   private running: Map<SentStatement, string> | undefined;
@@ -22,10 +22,10 @@ export class Writes {
   }
 
   /** Whether a certain write is already stored, or recorded for the given transaction. A further write then needs no record. */
-  isSure(joined: Transaction | undefined): boolean {
+  hasCertainWrite(joined: Transaction | undefined): boolean {
     return (
-      this.kept.has(SURE_WRITE) ||
-      (joined !== undefined && this.joined?.get(joined)?.has(SURE_WRITE) === true)
+      this.kept.has(CERTAIN_WRITE) ||
+      (joined !== undefined && this.joined?.get(joined)?.has(CERTAIN_WRITE) === true)
     );
   }
 
@@ -41,7 +41,7 @@ export class Writes {
 
   /** Sends a write, and records it in each of the trackers, unless the server rejects the whole write. */
   static async sendFor<T>(
-    owners: readonly Writes[],
+    owners: readonly WriteTracker[],
     write: string,
     sent: SentStatement,
     send: () => Promise<T>,
@@ -51,7 +51,7 @@ export class Writes {
     try {
       return await send();
     } catch (error) {
-      isRefused = isRefusalOfServer(error) && isAtomic(sent);
+      isRefused = isRejectedByServer(error) && isAtomic(sent);
       throw error;
     } finally {
       for (const owner of owners) {
@@ -77,8 +77,8 @@ function isAtomic({ statement, family }: SentStatement): boolean {
   return parts.length === 1 && /^(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|WITH|SELECT)\b/i.test(parts[0]);
 }
 
-const byOwner = processGlobal('writes', () => new WeakMap<object, Writes>());
+const byOwner = processGlobal('writes', () => new WeakMap<object, WriteTracker>());
 
-export function writesOf(owner: object): Writes {
-  return byOwner.getOrInsertComputed(owner, () => new Writes());
+export function writesOf(owner: object): WriteTracker {
+  return byOwner.getOrInsertComputed(owner, () => new WriteTracker());
 }

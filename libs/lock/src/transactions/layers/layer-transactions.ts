@@ -52,7 +52,7 @@ export function dataLayerTransactions<Tx extends object>(
     );
   }
   const waitTime = waitTimeOf(user, settings);
-  return (nest) => new LayerTransactions(user, waitTime, (name) => sourceOf(checked(layerOf(nest, name))));
+  return (nest) => new LayerTransactions(user, waitTime, (name) => sourceOf(checkLayer(layerOf(nest, name))));
 }
 
 /** @throws {LockConfigurationError} an option is unknown, or has a value that can't work. */
@@ -70,7 +70,7 @@ export function waitTimeOf(
   return Math.ceil(waitTime);
 }
 
-function checked<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
+function checkLayer<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
   const has = (name: keyof DataLayer): boolean =>
     typeof (layer as DataLayer<Tx> | undefined)?.[name] === 'function';
   const ofWatch = has('watch') ? (['current', 'route'] as const) : [];

@@ -2,7 +2,7 @@
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/rows.js';
 import type { SqlFamily } from '../../sql/statements.js';
-import { damageOf } from '../state/failures.js';
+import { rollbackExtentOf } from '../state/failures.js';
 import {
   commitGuarded,
   sendGuarded,
@@ -13,7 +13,7 @@ import {
 import {
   ASK_ISOLATION,
   keepsSnapshot,
-  oldSnapshot,
+  oldSnapshotError,
   refusalOfOldRead,
   takesSnapshot,
 } from '../guards/isolation.js';
@@ -23,7 +23,7 @@ import { RawLevels } from '../state/raw-savepoints.js';
 import type { Transaction } from '../state/transaction.js';
 
 /** What a client without a data layer tells the library about one of its transactions. */
-export interface Begun {
+export interface ObservedTransactionInfo {
   readonly family: SqlFamily | undefined;
   /** The isolation level, if the transaction's options name one. */
   readonly isolation?: unknown;
@@ -75,7 +75,7 @@ export class WatchedTransaction implements OwnTransaction {
   /** The keys that the transaction has locked after it took its snapshot. */
   private lateKeys: Set<string> | undefined;
 
-  constructor(private readonly begun: Begun) {
+  constructor(private readonly begun: ObservedTransactionInfo) {
     this.family = begun.family;
     this.isolation = begun.isolation;
     this.mayHaveRead = begun.showsReads !== true;
@@ -96,12 +96,12 @@ export class WatchedTransaction implements OwnTransaction {
     const { family } = this;
     this.noteRead(sql);
     try {
-      const answer = Promise.resolve(send());
-      this.rawLevels.follow(sql, family ?? 'postgres', answer);
-      return await answer;
+      const response = Promise.resolve(send());
+      this.rawLevels.follow(sql, family ?? 'postgres', response);
+      return await response;
     } catch (error) {
       this.hasFailedQuery = true;
-      this.isRolledBack ||= family !== undefined && damageOf(error, family) === 'transaction';
+      this.isRolledBack ||= family !== undefined && rollbackExtentOf(error, family) === 'transaction';
       throw error;
     }
   }
@@ -116,9 +116,9 @@ export class WatchedTransaction implements OwnTransaction {
           await runAsOwn(() => ask('ROLLBACK'));
           throw refusal;
         });
-      const answer = await send();
+      const response = await send();
       this.isCommitted = isCommit;
-      return answer;
+      return response;
     } finally {
       this.isAnswered = true;
       this.isRolledBack ||= !this.isCommitted;
@@ -175,7 +175,7 @@ export class WatchedTransaction implements OwnTransaction {
     if (!(await this.hasSnapshot().catch(() => false))) return;
     if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
     // If the transaction's code doesn't await this call, the transaction ends soon, and the call can safely run after it.
-    else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshot(label, key);
+    else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshotError(label, key);
   }
 
   /**
@@ -207,7 +207,7 @@ export class WatchedTransaction implements OwnTransaction {
    */
   endWith<T>(outcome: PromiseLike<T>): Promise<T> {
     return Promise.resolve(outcome).then(
-      (answer) => this.end(true)?.then(() => answer) ?? answer,
+      (response) => this.end(true)?.then(() => response) ?? response,
       async (error: unknown) => {
         await this.end(false);
         throw error;

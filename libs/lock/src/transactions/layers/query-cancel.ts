@@ -41,9 +41,9 @@ export async function cancelRunningQuery(
       const [row] = rowsOf(await layer.query(`SELECT ${database.now} AS clock`));
       if (!transaction.isBusy) return;
       const statement = database.cancelQuery(fenceRow, Number(row['clock']) + limit);
-      const answer = layer.query(statement).catch(() => undefined);
-      underWay = withTimeout(limit + LAST_QUERY_LIMIT_MS, answer);
-      await answer;
+      const response = layer.query(statement).catch(() => undefined);
+      underWay = withTimeout(limit + LAST_QUERY_LIMIT_MS, response);
+      await response;
     }
   };
   cancel().catch(() => undefined);

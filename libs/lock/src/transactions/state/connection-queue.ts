@@ -28,7 +28,7 @@ export interface ConnectionRequest {
   /** Set only for a read or write. */
   readonly statement?: Statement;
   /** Whether this is a query with no lock involved, which should behave as it does without the library. */
-  readonly isPlain?: boolean;
+  readonly isWithoutLock?: boolean;
   /** Whether the query may be sent while other such queries of its level run, because the database client puts them in order itself. */
   readonly sharesSlot?: boolean;
   /** Whether this is a read that may call a function which writes, as in `SELECT create_order()`. */
@@ -85,7 +85,7 @@ export class ConnectionQueue {
    * may be part of the savepoint's work. Or an event listener has begun the savepoint, and the method knows nothing of it. The library
    * can't tell, so the savepoint's rollback fails the transaction only if a write to those tables follows.
    */
-  private doubtfulReads: readonly (readonly [reader: Level, savepoint: Level])[] = [];
+  private readsBesideManual: readonly (readonly [reader: Level, savepoint: Level])[] = [];
   /** Whether the code of any level has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
   hasDelayed = false;
   private idleSince = 0;
@@ -149,14 +149,14 @@ export class ConnectionQueue {
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
       ? this.isInsideSlot(request) || this.mayRunBeside(request)
-      : this.hasRight(request);
+      : this.hasRightOfWay(request);
     if (isFree) return this.occupy(request);
-    if (request.purpose !== 'release' && !this.hasRight(request))
+    if (request.purpose !== 'release' && !this.hasRightOfWay(request))
       request.level.wasDelayed = this.hasDelayed = true;
     return new Promise((resolve) => {
       const waiter: QueuedRequest = {
         request,
-        blockers: () => (this.hasRight(request) ? [] : [this.top]),
+        blockers: () => (this.hasRightOfWay(request) ? [] : [this.top]),
         admit(slot) {
           forget();
           resolve(slot);
@@ -175,7 +175,7 @@ export class ConnectionQueue {
     const now = noteProgress(slot.around, -1);
     // An interleaved query doesn't reset the savepoint's idle time. Otherwise a loop of reads would keep a waiting write out for ever.
     const { purpose } = slot.request;
-    if (purpose !== 'first' && (!isQuery(purpose) || this.hasRight(slot.request))) this.idleSince = now;
+    if (purpose !== 'first' && (!isQuery(purpose) || this.hasRightOfWay(slot.request))) this.idleSince = now;
     this.admitNext();
     this.onChange();
   }
@@ -197,7 +197,7 @@ export class ConnectionQueue {
     if (this.queued === undefined) return;
     for (const waiter of [...this.waiters.values()].flatMap((waiters) => [...waiters])) {
       const { request } = waiter;
-      if (request.isPlain === true && request.level.effective.isInside(level))
+      if (request.isWithoutLock === true && request.level.effective.isInside(level))
         this.admit(waiter).isFlushed = true;
     }
   }
@@ -229,35 +229,36 @@ export class ConnectionQueue {
    * manual savepoint, and the savepoint was rolled back since.
    */
   hasReadUndone(statement: Statement): boolean {
-    return this.doubtfulReads.some(
+    return this.readsBesideManual.some(
       ([reader, { merged }]) => merged.isUndone && !reader.isUndone && merged.showsWritesTo(statement),
     );
   }
 
   wasReadBeside(savepoint: Level): boolean {
-    return this.doubtfulReads.some(([reader, level]) => level === savepoint && !reader.isUndone);
+    return this.readsBesideManual.some(([reader, level]) => level === savepoint && !reader.isUndone);
   }
 
   private noteRead(request: ConnectionRequest, family: SqlFamily | undefined): void {
     const { level: reader, statement = '' } = request;
     // On PostgreSQL, `SELECT … FOR UPDATE` loses its row locks if the savepoint in which it ran is rolled back. So a locking read depends
     // on every open savepoint of other code, even on one without writes.
-    const seen = this.seenBy(request, family === 'postgres' && isLockingRead(request));
+    const seen = this.savepointsSeenBy(request, family === 'postgres' && isLockingRead(request));
     this.top.noteRead(reader, statement, family);
     for (const level of this.savepoints) {
       if (seen.includes(level)) level.noteDependent(reader);
-      else if (!reader.isInside(level) && level.showsWritesTo(statement)) this.noteDoubt(reader, level);
+      else if (!reader.isInside(level) && level.showsWritesTo(statement))
+        this.recordReadBesideManual(reader, level);
     }
   }
 
-  private noteDoubt(reader: Level, level: Level): void {
-    const open = this.doubtfulReads.filter(([, each]) => each.merged !== this.root);
+  private recordReadBesideManual(reader: Level, level: Level): void {
+    const open = this.readsBesideManual.filter(([, each]) => each.merged !== this.root);
     const isKnown = open.some(([one, other]) => one === reader && other === level);
-    this.doubtfulReads = isKnown ? open : [...open, [reader, level]];
+    this.readsBesideManual = isKnown ? open : [...open, [reader, level]];
   }
 
   /** The savepoints of other code whose writes a read can see. With `all`, the result has every savepoint of other code. */
-  private seenBy(
+  private savepointsSeenBy(
     { level: reader, statement = '', frame }: ConnectionRequest,
     all: boolean,
   ): readonly Level[] {
@@ -274,19 +275,19 @@ export class ConnectionQueue {
   }
 
   private mayRunBeside(request: ConnectionRequest): boolean {
-    if (request.sharesSlot !== true || !this.hasRight(request)) return false;
+    if (request.sharesSlot !== true || !this.hasRightOfWay(request)) return false;
     const [running] = this.running;
     return running?.request.sharesSlot === true && !this.waiters.has('first') && !this.waiters.has(this.top);
   }
 
   /** Whether a request is next once the connection is free: it belongs to the newest level, or goes ahead of all levels. */
-  private hasRight(request: ConnectionRequest): boolean {
-    const place = placeOf(request);
+  private hasRightOfWay(request: ConnectionRequest): boolean {
+    const place = waitGroupOf(request);
     return place === 'first' || place === this.top;
   }
 
   private add(waiter: QueuedRequest): void {
-    const place = placeOf(waiter.request);
+    const place = waitGroupOf(waiter.request);
     this.waiters.getOrInsertComputed(place, () => new Set<QueuedRequest>()).add(waiter);
   }
 
@@ -322,10 +323,10 @@ export class ConnectionQueue {
     const idle = performance.now() - this.idleSince;
     for (const waiters of this.waiters.values()) {
       for (const waiter of waiters) {
-        const patience = this.interleaveDelayOf(waiter.request);
-        const isDue = idle >= patience;
-        if (!isDue && (patience === Infinity || !isInCycle(waiter))) continue;
-        this.top.hasInterleavedWork ||= isDue && patience > 0;
+        const delay = this.interleaveDelayOf(waiter.request);
+        const isDue = idle >= delay;
+        if (!isDue && (delay === Infinity || !isInCycle(waiter))) continue;
+        this.top.hasInterleavedWork ||= isDue && delay > 0;
         if (isDue && this.isSecondManual(waiter.request)) this.onSecondManual();
         return void this.admit(waiter);
       }
@@ -344,7 +345,7 @@ export class ConnectionQueue {
     if (purpose === 'release' || (typeof statement === 'string' && isSavepointStatement(statement)))
       return Infinity;
     const isPlainRead = purpose === 'read' && request.mayWrite !== true;
-    if (isPlainRead && this.seenBy(request, isLockingRead(request)).length === 0) return 0;
+    if (isPlainRead && this.savepointsSeenBy(request, isLockingRead(request)).length === 0) return 0;
     if (purpose === 'manual begin' || !(isManual || isQuery(purpose))) return SAVEPOINT_INTERLEAVE_DELAY_MS;
     if (hasInterleavedWork) return 0;
     return isManual ? MANUAL_INTERLEAVE_DELAY_MS : QUERY_INTERLEAVE_DELAY_MS;
@@ -355,11 +356,11 @@ export class ConnectionQueue {
  * Whether a read locks rows, as with `FOR UPDATE`. A query that involves no lock of the library doesn't count, because without the library
  * the client would send it at once.
  */
-function isLockingRead({ statement, isPlain }: ConnectionRequest): boolean {
-  return isPlain !== true && typeof statement === 'string' && locksRows(statement);
+function isLockingRead({ statement, isWithoutLock }: ConnectionRequest): boolean {
+  return isWithoutLock !== true && typeof statement === 'string' && locksRows(statement);
 }
 
-function placeOf({ purpose, level }: ConnectionRequest): Level | 'first' {
+function waitGroupOf({ purpose, level }: ConnectionRequest): Level | 'first' {
   return purpose === 'undo' || purpose === 'first' ? 'first' : level.effective;
 }
 

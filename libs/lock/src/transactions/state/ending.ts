@@ -27,7 +27,7 @@ import type { SqlFamily } from '../../sql/statements.js';
 import {
   afterTheCommit,
   asLockError,
-  damageOf,
+  rollbackExtentOf,
   ENDED_BY_STATEMENT,
   endsSession,
   failedQuery,
@@ -37,7 +37,7 @@ import {
   rolledBack,
   unconfirmedCommit,
   unusableConnection,
-  type Damage,
+  type RollbackExtent,
   type Loss,
 } from './failures.js';
 import type { Level } from './level.js';
@@ -70,7 +70,7 @@ interface Owner {
 }
 
 /** What a link knows about a failed statement, apart from the statement's error. */
-interface FailureFacts {
+interface FailureInfo {
   /** Whether a savepoint may be open. If so, the transaction can go on after that savepoint's rollback. */
   readonly mayBeInSavepoint: boolean;
   /** The server's `innodb_rollback_on_timeout`, if it is known. */
@@ -93,7 +93,7 @@ export class Ending {
   /** The error of the statement that has made the server roll back. */
   private fatalError: unknown;
   /** The errors "current transaction is aborted" that PostgreSQL has given the statements after a failed query. */
-  private refusals: Set<unknown> | undefined;
+  private abortedErrors: Set<unknown> | undefined;
 
   constructor(private readonly transaction: Owner) {}
 
@@ -166,10 +166,10 @@ export class Ending {
       }
       // If the work throws and the ROLLBACK fails too, some clients reject with the ROLLBACK's error. With a lock, the work's error wins.
       const first = transaction.hasLocks && thrown !== undefined ? thrown.error : error;
-      const told = transaction.isEnding ? this.failCommit(error) : asLockError(first, this.loss);
+      const reported = transaction.isEnding ? this.failCommit(error) : asLockError(first, this.loss);
       await transaction.end(false);
       if (transaction.failure !== undefined) await running;
-      throw this.explain(told);
+      throw this.explain(reported);
     }
   }
 
@@ -202,19 +202,19 @@ export class Ending {
       if (this.loss !== undefined) throw this.loss;
       if (link.socketError !== undefined && transaction.isUnderLock) throw link.socketError;
       const checking = link.checkBeforeCommit?.();
-      if (checking !== undefined) await checking.catch((answer: unknown) => this.failCheck(answer));
+      if (checking !== undefined) await checking.catch((response: unknown) => this.failCheck(response));
     } catch (error) {
       throw this.explain(error);
     }
   }
 
-  private failCheck(answer: unknown): void {
+  private failCheck(response: unknown): void {
     const { transaction } = this;
-    if (transaction.link.lockedIn !== undefined) throw this.lose(this.lossShownBy(answer));
-    if (answer instanceof LockError || (transaction.isUnderLock && isUnanswered(answer))) throw answer;
+    if (transaction.link.lockedIn !== undefined) throw this.lose(this.lossShownBy(response));
+    if (response instanceof LockError || (transaction.isUnderLock && isUnanswered(response))) throw response;
     // PostgreSQL has aborted a transaction without fences, and will turn its COMMIT into a rollback. That is no error without the library,
     // so nothing is thrown. The transaction only counts as undone, so that `afterCommit()` doesn't run its work.
-    if (hasCode(answer, IN_FAILED_TRANSACTION)) transaction.abandon();
+    if (hasCode(response, IN_FAILED_TRANSACTION)) transaction.abandon();
   }
 
   /**
@@ -222,12 +222,12 @@ export class Ending {
    *
    * @param isStored - reads the response, because a server may roll back without an error. It returns false or throws in that case.
    */
-  async commit<T>(send: () => Promise<T>, isStored?: (answer: T) => boolean): Promise<T> {
+  async commit<T>(send: () => Promise<T>, isStored?: (response: T) => boolean): Promise<T> {
     let isCommitted = false;
     try {
-      const answer = await send();
-      isCommitted = isStored?.(answer) ?? true;
-      return answer;
+      const response = await send();
+      isCommitted = isStored?.(response) ?? true;
+      return response;
     } catch (error) {
       throw this.failCommit(error);
     } finally {
@@ -240,7 +240,7 @@ export class Ending {
     const { begunBy, lockedIn } = this.transaction.link;
     if (lockedIn === undefined || error instanceof LockError) return error;
     // The server has rejected the COMMIT, as for a deferred constraint. So it is certain that nothing is stored.
-    if (damageOf(error, lockedIn) !== 'unknown') return error;
+    if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;
     this.mayBeStored = true;
     return begunBy === 'lock' ? this.lose(unconfirmedCommit(error)) : error;
   }
@@ -273,16 +273,16 @@ export class Ending {
    * Called when a statement has failed, while the statement still has the connection. Finds out whether the failure has ended the
    * transaction in the server. If so, the transaction counts as lost.
    */
-  async handleFailedStatement(error: unknown, family: SqlFamily, facts: FailureFacts): Promise<void> {
+  async handleFailedStatement(error: unknown, family: SqlFamily, info: FailureInfo): Promise<void> {
     const { transaction } = this;
-    if (this.noteFailure(error, family, facts) !== 'unknown') return;
+    if (this.noteFailure(error, family, info) !== 'unknown') return;
     if (this.loss !== undefined || transaction.failure !== undefined) return;
     if (endsSession(error)) return void this.lose(unusableConnection(error));
-    await transaction.link.checkOpen?.()?.catch((answer: unknown) => {
-      if (isOutsideTransaction(answer)) this.fatalError = error;
-      if (!hasCode(answer, IN_FAILED_TRANSACTION)) return this.lose(this.lossShownBy(answer, error));
+    await transaction.link.checkOpen?.()?.catch((response: unknown) => {
+      if (isOutsideTransaction(response)) this.fatalError = error;
+      if (!hasCode(response, IN_FAILED_TRANSACTION)) return this.lose(this.lossShownBy(response, error));
       this.lastFailure ??= error;
-      return this.noteFailure(answer, family, facts);
+      return this.noteFailure(response, family, info);
     });
   }
 
@@ -298,25 +298,25 @@ export class Ending {
   }
 
   /** The part of {@link handleFailedStatement} that sends no query, and only reads the error. */
-  noteFailure(error: unknown, family: SqlFamily, facts: FailureFacts): Damage {
-    const isTimeout = facts.rollsBackOnTimeout === true && hasCode(error, LOCK_WAIT_TIMEOUT);
-    const damage = isTimeout ? 'transaction' : damageOf(error, family);
-    if (damage === 'transaction' || (damage === 'level' && this.transaction.failure === undefined))
+  noteFailure(error: unknown, family: SqlFamily, info: FailureInfo): RollbackExtent {
+    const isTimeout = info.rollsBackOnTimeout === true && hasCode(error, LOCK_WAIT_TIMEOUT);
+    const extent = isTimeout ? 'transaction' : rollbackExtentOf(error, family);
+    if (extent === 'transaction' || (extent === 'level' && this.transaction.failure === undefined))
       this.fatalError = error;
-    if (damage === 'transaction') this.lose(failedQuery(error, family));
-    if (damage !== 'level') return damage;
-    if (!this.noteRefusal(error)) this.lastFailure = error;
-    if (!facts.mayBeInSavepoint) this.lose(this.lossOfLevel);
-    return damage;
+    if (extent === 'transaction') this.lose(failedQuery(error, family));
+    if (extent !== 'level') return extent;
+    if (!this.recordAbortedError(error)) this.lastFailure = error;
+    if (!info.mayBeInSavepoint) this.lose(this.lossOfLevel);
+    return extent;
   }
 
   /**
    * Records the error if it is PostgreSQL's "current transaction is aborted", which only follows from an earlier failure. Returns whether
    * the error is of that kind.
    */
-  noteRefusal(error: unknown): boolean {
+  recordAbortedError(error: unknown): boolean {
     const isRefusal = hasCode(error, IN_FAILED_TRANSACTION);
-    if (isRefusal) (this.refusals ??= new Set()).add(error);
+    if (isRefusal) (this.abortedErrors ??= new Set()).add(error);
     return isRefusal;
   }
 
@@ -332,7 +332,7 @@ export class Ending {
    */
   explainRefusal(error: unknown, key: string | undefined): LockLostError | undefined {
     const isCopy = (error as { readonly code?: unknown } | undefined)?.code === IN_FAILED_TRANSACTION;
-    if (!isCopy && this.refusals?.has(error) !== true) return undefined;
+    if (!isCopy && this.abortedErrors?.has(error) !== true) return undefined;
     const { reason, remedy } = this.lossOfLevel;
     return new LockLostError(reason, { key, remedy, cause: error, isRolledBack: true });
   }
@@ -343,13 +343,13 @@ export class Ending {
    * @param response - the error of that check
    * @param failure - the error of the statement just before the check
    */
-  private lossShownBy(answer: unknown, failure?: unknown): Loss {
+  private lossShownBy(response: unknown, failure?: unknown): Loss {
     const { lockedIn, family } = this.transaction.link;
-    if (hasCode(answer, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
-    if (isOutsideTransaction(answer))
+    if (hasCode(response, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
+    if (isOutsideTransaction(response))
       return hasCode(failure, LOCK_WAIT_TIMEOUT) ? failedQuery(failure, 'mysql') : ENDED_BY_STATEMENT;
     // The connection is broken. On MySQL and MariaDB, a statement that the library can't see may have committed before, as DDL does.
-    return { ...unusableConnection(answer), mayBeStored: lockedIn === 'mysql' && family === undefined };
+    return { ...unusableConnection(response), mayBeStored: lockedIn === 'mysql' && family === undefined };
   }
 
   /** Records that the server no longer has the transaction, and fails the transaction. Returns the error of the first such loss. */

@@ -29,14 +29,14 @@ import type { TransactionSource } from './transaction-source.js';
  * - `level`: the newest savepoint, or the transaction if there is none. PostgreSQL rejects each statement until that level is rolled back.
  * - `unknown`: the error doesn't tell. It may be the client's own error, or come from a procedure that has rolled back.
  */
-export type Damage = 'transaction' | 'level' | 'unknown';
+export type RollbackExtent = 'transaction' | 'level' | 'unknown';
 
-export function damageOf(error: unknown, family: SqlFamily): Damage {
+export function rollbackExtentOf(error: unknown, family: SqlFamily): RollbackExtent {
   const has = (code: number | string): boolean => hasCode(error, code);
   if (family === 'mysql')
     return ENDS_TRANSACTION.some(has) || has(PRISMA_CONFLICT) ? 'transaction' : 'unknown';
   const isRefusal =
-    wrappedErrorsOf(error).some(isRefusalOfPostgres) || has(PRISMA_CONFLICT) || has(PRISMA_DUPLICATE);
+    wrappedErrorsOf(error).some(isRejectedByPostgres) || has(PRISMA_CONFLICT) || has(PRISMA_DUPLICATE);
   return isRefusal ? 'level' : 'unknown';
 }
 
@@ -44,23 +44,25 @@ export function damageOf(error: unknown, family: SqlFamily): Damage {
  * Whether the server has responded to a statement with an error, and keeps the session open. The test for PostgreSQL is used on every
  * database, because Prisma reports such errors alike for all of them.
  */
-export function isRefusalOfServer(error: unknown): boolean {
+export function isRejectedByServer(error: unknown): boolean {
   const isOfDriver = wrappedErrorsOf(error).some(({ originalCode }) =>
-    OF_MARIADB_DRIVER.test(String(originalCode)),
+    MARIADB_DRIVER_CODE.test(String(originalCode)),
   );
   return (
-    !isOfDriver && !endsSession(error) && (isAnswerOfServer(error) || damageOf(error, 'postgres') === 'level')
+    !isOfDriver &&
+    !endsSession(error) &&
+    (isAnswerOfServer(error) || rollbackExtentOf(error, 'postgres') === 'level')
   );
 }
 
 /** The error codes of the package `mariadb` itself, as for a closed socket. Prisma passes them on as if they came from the server. */
-const OF_MARIADB_DRIVER = /^45\d{3}$/;
+const MARIADB_DRIVER_CODE = /^45\d{3}$/;
 
 /** In these two errors, Prisma's Rust engine drops the server's code. They still prove that the server has responded. */
 const [PRISMA_CONFLICT, PRISMA_DUPLICATE] = ['P2034', 'P2002'];
 
 /** Whether PostgreSQL has rejected a statement, and keeps the session open. Prisma has the server's code in `originalCode`. */
-function isRefusalOfPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
+function isRejectedByPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
   const state = severity === undefined ? originalCode : code;
   return typeof state === 'string' && !isSessionEnd(severity, state);
 }
@@ -140,13 +142,13 @@ export function failedQuery(error: unknown, family: SqlFamily): Loss {
   if (hasCode(error, DEADLOCK)) return { ...DEADLOCKED, cause: error };
   if (family === 'mysql' || CONFLICTS.some((code) => hasCode(error, code))) return { reason, cause: error };
   // The query's error is not attached as `cause`, because it contains the query's values, and the method has received it already.
-  return { reason, remedy: RULE_4 };
+  return { reason, remedy: CAUGHT_ERROR_ADVICE };
 }
 
 /** The codes of PostgreSQL for a deadlock and for a serialization failure, and Prisma's for both. A retry helps with these. */
 const CONFLICTS = ['40P01', '40001', PRISMA_CONFLICT];
 
-const RULE_4 =
+const CAUGHT_ERROR_ADVICE =
   'PostgreSQL ends a transaction after any failed query, even if the error is caught. To catch the error and go ' +
   'on, put that query into a nested transaction, which undoes only itself. Use the transaction method of your ' +
   'database client, as in try { await db.transaction((tx) => tx.insert(…)) } catch { … }. Otherwise let the error through: ' +

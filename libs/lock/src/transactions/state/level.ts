@@ -160,10 +160,12 @@ export class Level implements TreeNode {
    * function through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has
    * seen the function's write.
    */
-  get doubtfulReads(): readonly string[] {
+  get possiblyWritingReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
-    const ofGuests = all.filter(([reader]) => !reader.isUndone);
-    return (this.isManual || ofGuests.length === 0 ? ofGuests : all).flatMap(([, queries]) => [...queries]);
+    const interleaved = all.filter(([reader]) => !reader.isUndone);
+    return (this.isManual || interleaved.length === 0 ? interleaved : all).flatMap(([, queries]) => [
+      ...queries,
+    ]);
   }
 
   /**
@@ -219,7 +221,7 @@ export class Level implements TreeNode {
     this.parent?.noteRows(this.rows);
     // A deferred error may have been set while the RELEASE was on its way. The enclosing level must then fail instead.
     if (this.enclosing !== undefined) this.enclosing.deferredError ??= this.deferredError;
-    this.passOn();
+    this.mergeIntoEnclosing();
   }
 
   /** Called when the savepoint's rollback begins. */
@@ -233,7 +235,7 @@ export class Level implements TreeNode {
   }
 
   /** Moves the recorded tables, reads and dependents to the enclosing level. Drops them if that is the root, which records none. */
-  passOn(): void {
+  mergeIntoEnclosing(): void {
     const { enclosing, tables = [], dependents = [], reads = [] } = this;
     this.tables = this.dependents = this.reads = undefined;
     this.hasInterleavedWork = false;
@@ -243,8 +245,8 @@ export class Level implements TreeNode {
     for (const level of dependents) if (!level.isUndone) enclosing.noteDependent(level.effective);
     for (const [reader, queries] of reads) {
       if (reader.isUndone) continue;
-      const ofHost = enclosing.queriesOf(reader.effective);
-      for (const query of queries) ofHost.add(query);
+      const ofEnclosing = enclosing.queriesOf(reader.effective);
+      for (const query of queries) ofEnclosing.add(query);
     }
   }
 }

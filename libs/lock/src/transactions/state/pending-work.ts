@@ -6,7 +6,7 @@ import type { CallNode } from '../../core/call-tree/frames.js';
 import type { Level } from './level.js';
 
 /** A nested call, or an operation of several queries, such as TypeORM's `save()`. */
-export type Member = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
+export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
  * The commit's timeout starts again whenever a pending call ends, because a listener may make several locked calls in a row, or emit
@@ -23,7 +23,7 @@ const MAX_COUNTING_MS = 10_000;
 
 export class PendingWork {
   /** The pending calls and operations. Only an operation has a `level`. */
-  private readonly members = new Map<Member, { hasWritten: boolean; readonly level?: Level }>();
+  private readonly items = new Map<PendingItem, { hasWritten: boolean; readonly level?: Level }>();
   private calls = 0;
   /** Set once the commit waits. The times are those of `performance.now()`. */
   private wait:
@@ -34,13 +34,13 @@ export class PendingWork {
   constructor(private readonly onEnd: () => void) {}
 
   get isEmpty(): boolean {
-    return this.members.size === 0;
+    return this.items.size === 0;
   }
 
   addCall(call: CallNode, hasWritten: boolean): void {
-    const known = this.members.get(call);
+    const known = this.items.get(call);
     if (known !== undefined) return void (known.hasWritten ||= hasWritten);
-    this.members.set(call, { hasWritten });
+    this.items.set(call, { hasWritten });
     this.calls += 1;
     const { wait } = this;
     if (wait !== undefined && performance.now() - wait.since < MAX_COUNTING_MS)
@@ -50,14 +50,14 @@ export class PendingWork {
 
   /** The operation is pending until the returned function is called. */
   addOperation(label: string, level: Level, hasWritten: boolean): () => void {
-    const member = { label, isDone: false };
-    this.members.set(member, { hasWritten, level });
-    return () => this.end(member);
+    const item = { label, isDone: false };
+    this.items.set(item, { hasWritten, level });
+    return () => this.end(item);
   }
 
   /** Stops waiting for a call that has not ended. */
   forget(call: CallNode): void {
-    this.members.delete(call);
+    this.items.delete(call);
   }
 
   private endCall(call: CallNode): void {
@@ -70,8 +70,8 @@ export class PendingWork {
     this.end(call);
   }
 
-  private end(member: Member): void {
-    if (this.members.delete(member)) this.onEnd();
+  private end(item: PendingItem): void {
+    if (this.items.delete(item)) this.onEnd();
   }
 
   /**
@@ -87,16 +87,16 @@ export class PendingWork {
   }
 
   hasOperationIn(outer: Level): boolean {
-    return this.members.values().some(({ level }) => level?.isInside(outer) === true);
+    return this.items.values().some(({ level }) => level?.isInside(outer) === true);
   }
 
   /** An unfinished call or operation that has written. A commit would store only a part of its writes. */
-  get writer(): Member | undefined {
-    return this.members.entries().find(([member, { hasWritten }]) => hasWritten && !member.isDone)?.[0];
+  get writer(): PendingItem | undefined {
+    return this.items.entries().find(([item, { hasWritten }]) => hasWritten && !item.isDone)?.[0];
   }
 
   /** An unfinished event listener that can write only in this transaction. After a commit, the listener's writes would reject. */
-  get listener(): Member | undefined {
-    return this.members.keys().find(({ commitsWithSender, isDone }) => commitsWithSender === true && !isDone);
+  get listener(): PendingItem | undefined {
+    return this.items.keys().find(({ commitsWithSender, isDone }) => commitsWithSender === true && !isDone);
   }
 }

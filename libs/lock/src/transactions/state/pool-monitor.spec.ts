@@ -1,5 +1,5 @@
 import { printed } from 'test/support/printed';
-import { PoolWatch } from './pool-monitor.js';
+import { PoolMonitor } from './pool-monitor.js';
 
 // The library keeps its timers from the fake ones of its users' tests.
 jest.mock('node:timers', () => globalThis);
@@ -15,7 +15,7 @@ describe('the watch of a pool', () => {
   ])(
     'frees %i of 4 connections after one standstill of %i ms (a query runs: %s)',
     (hooks, limit, runsQuery) => {
-      const [pool, giveUp] = [new PoolWatch(), jest.fn()];
+      const [pool, giveUp] = [new PoolMonitor(), jest.fn()];
       let next: object;
       pool.live = {
         size: () => 4,
@@ -23,8 +23,11 @@ describe('the watch of a pool', () => {
         nextRequest: () => next,
         runsQuery: () => runsQuery,
       };
-      for (let count = 0; count < hooks; count += 1)
-        Object.assign(pool.beginCall({}), { giveUp, hookWaits: [() => true] });
+      for (let count = 0; count < hooks; count += 1) {
+        const call = pool.beginCall({});
+        call.giveUp = giveUp;
+        call.hookWaits = [() => true];
+      }
       for (next of [{}, {}, {}]) jest.advanceTimersByTime(limit);
       expect(giveUp).not.toHaveBeenCalled();
       jest.advanceTimersByTime(100);
@@ -33,7 +36,7 @@ describe('the watch of a pool', () => {
   );
 
   it("names slow calls and a query on the client if calls fill a pool that can't be asked", async () => {
-    const pool = Object.assign(new PoolWatch(), { size: 2 });
+    const pool = Object.assign(new PoolMonitor(), { size: 2 });
     for (const transaction of [{}, {}]) pool.beginCall(transaction);
     await jest.advanceTimersByTimeAsync(10_000);
     expect(printed()).toMatch(/2 of the pool's 2 connections.*only slow.*a query on the client itself/);

@@ -5,7 +5,7 @@ import { startInEmptyContext } from '../../utils/empty-context.js';
 
 /** A transactional call, while it has a connection of its own. */
 export interface ConnectedCall {
-  readonly pool: PoolWatch;
+  readonly pool: PoolMonitor;
   isOver: boolean;
   hasOutsideWork: boolean;
   /**
@@ -16,11 +16,11 @@ export interface ConnectedCall {
   /** One function for each piece of work that the call's end hooks have started. It tells whether the work is waiting for a connection. */
   hookWaits?: (() => boolean)[] | undefined;
   /** Milliseconds for which work of the end hooks has waited for a connection, while the pool stood still. */
-  hookWaited: number;
+  hookWaitedMs: number;
 }
 
 /** Reads the state of a driver's pool. Not every client gives access to that. */
-export interface LivePool {
+export interface PoolProbe {
   size(): number;
   /** Whether the driver shows the queue of requests that wait for a connection. */
   hasQueue(): boolean;
@@ -41,16 +41,16 @@ export interface LivePool {
  * session, so this is the last resort. A pool doesn't know whether the code that has its other connections is waiting, too. Only a
  * standstill of the pool's queue shows that.
  */
-export class PoolWatch {
-  live: LivePool | undefined;
+export class PoolMonitor {
+  live: PoolProbe | undefined;
   private statedSize: number | undefined;
-  private readonly transactions = new Set<object>();
+  private readonly waitingTransactions = new Set<object>();
   /** When the transactions that wait for locks may last have filled the pool, by `performance.now()`. */
   private filledAt = -Infinity;
 
   private readonly calls = new Map<object, ConnectedCall>();
   /** When a call last began, ended or started work outside, by `performance.now()`. */
-  private movedAt = 0;
+  private activeAt = 0;
   private warnedAt = -Infinity;
   private timer: NodeJS.Timeout | undefined;
   private queueWatch: NodeJS.Timeout | undefined;
@@ -69,9 +69,9 @@ export class PoolWatch {
   }
 
   beginCall(transaction: object): ConnectedCall {
-    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false, hookWaited: 0 };
+    const call: ConnectedCall = { pool: this, isOver: false, hasOutsideWork: false, hookWaitedMs: 0 };
     this.calls.set(transaction, call);
-    this.noteMove();
+    this.recordActivity();
     return call;
   }
 
@@ -80,7 +80,7 @@ export class PoolWatch {
     const call = this.calls.get(transaction);
     if (call === undefined) return undefined;
     call.hasOutsideWork = true;
-    this.noteMove();
+    this.recordActivity();
     return call;
   }
 
@@ -90,56 +90,57 @@ export class PoolWatch {
     call.isOver = true;
     call.giveUp = call.hookWaits = undefined;
     this.calls.delete(transaction);
-    this.noteMove();
+    this.recordActivity();
   }
 
-  private noteMove(): void {
+  private recordActivity(): void {
     if (this.live?.hasQueue() === true) return void (this.queueWatch ??= this.watchQueue(this.live));
-    this.movedAt = performance.now();
-    if (this.timer === undefined) this.lookForHang();
+    this.activeAt = performance.now();
+    if (this.timer === undefined) this.checkForHang();
   }
 
   /**
    * Polls the pool's queue for a standstill. The duration is measured by counting the polls instead of reading the clock, so that a pause
    * of the whole process doesn't look like a standstill.
    */
-  private watchQueue(pool: LivePool): NodeJS.Timeout {
+  private watchQueue(pool: PoolProbe): NodeJS.Timeout {
     let last: object | undefined;
     let stillFor = 0;
     return setInterval(() => {
       if (this.calls.size === 0) return (this.queueWatch = void clearInterval(this.queueWatch));
       const next = pool.nextRequest();
-      stillFor = next !== undefined && next === last ? stillFor + LOOK_MS : 0;
+      stillFor = next !== undefined && next === last ? stillFor + CHECK_INTERVAL_MS : 0;
       last = next;
       // While a query runs, the pool may only be slow. But that query may wait for a row that is locked by code which waits for the pool.
       // So a running query excuses the standstill only for a while.
       const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
-      if (!isSlow) this.lookAtHooks(stillFor > 0, pool.size());
+      if (!isSlow) this.checkEndHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
         this.warn('the pool has given out none', stillFor);
-    }, LOOK_MS).unref();
+    }, CHECK_INTERVAL_MS).unref();
   }
 
   /** Closes the connections of end hooks that have waited too long for a second connection, so that the pool has room for their queries. */
-  private lookAtHooks(isStill: boolean, size: number): void {
+  private checkEndHooks(isStill: boolean, size: number): void {
     const waiting: ConnectedCall[] = [];
     for (const call of this.calls.values()) {
       if (isStill && call.hookWaits?.some((waits) => waits()) === true) waiting.push(call);
-      else call.hookWaited = 0;
+      else call.hookWaitedMs = 0;
     }
     const limit = waiting.length > size / 2 ? STANDSTILL_OF_HOOKS_MS : STANDSTILL_MS;
-    for (const call of waiting) call.hookWaited += LOOK_MS;
-    if (waiting.some(({ hookWaited }) => hookWaited >= limit)) for (const call of waiting) call.giveUp?.();
+    for (const call of waiting) call.hookWaitedMs += CHECK_INTERVAL_MS;
+    if (waiting.some(({ hookWaitedMs }) => hookWaitedMs >= limit))
+      for (const call of waiting) call.giveUp?.();
   }
 
   /** For a pool whose queue can't be read. Warns if calls may fill the pool, and none of them has made progress for a long time. */
-  private lookForHang(): void {
+  private checkForHang(): void {
     this.timer = undefined;
     if (!this.mayHang) return;
     const now = performance.now();
-    const left = Math.max(this.movedAt + HANG_MS, this.warnedAt + WARNING_INTERVAL_MS) - now;
-    if (left > 0) return void (this.timer = setTimeout(() => this.lookForHang(), left).unref());
-    this.warn('none has ended', now - this.movedAt, ON_THE_CLIENT);
+    const left = Math.max(this.activeAt + HANG_MS, this.warnedAt + WARNING_INTERVAL_MS) - now;
+    if (left > 0) return void (this.timer = setTimeout(() => this.checkForHang(), left).unref());
+    this.warn('none has ended', now - this.activeAt, CLS_CLIENT_ADVICE);
   }
 
   private warn(symptom: string, duration: number, cause = ''): void {
@@ -161,20 +162,20 @@ export class PoolWatch {
   private get mayHang(): boolean {
     const { calls, isFullOfCalls } = this;
     if (isFullOfCalls && calls.size > 1) return true;
-    if (this.size === undefined && calls.size >= USUAL_SIZE) return true;
+    if (this.size === undefined && calls.size >= DEFAULT_POOL_SIZE) return true;
     if (!isFullOfCalls && calls.size < Math.max(2, (this.size ?? 0) / 2)) return false;
     for (const { hasOutsideWork } of calls.values()) if (!hasOutsideWork) return false;
     return true;
   }
 
   /** Counts a transaction that waits for a lock while it keeps its connection. Returns false if the transaction is counted already. */
-  add(transaction: object): boolean {
-    return this.transactions.size < this.transactions.add(transaction).size;
+  addWaiter(transaction: object): boolean {
+    return this.waitingTransactions.size < this.waitingTransactions.add(transaction).size;
   }
 
-  delete(transaction: object): void {
-    this.check();
-    this.transactions.delete(transaction);
+  deleteWaiter(transaction: object): void {
+    this.recordIfFull();
+    this.waitingTransactions.delete(transaction);
   }
 
   /**
@@ -182,7 +183,7 @@ export class PoolWatch {
    * may have filled the pool during that wait.
    */
   adviceSince(time: number): string | undefined {
-    this.check();
+    this.recordIfFull();
     if (this.filledAt < time) return undefined;
     const cause =
       this.size === undefined
@@ -191,15 +192,15 @@ export class PoolWatch {
     return `${cause} none for its queries. Take the lock before the transaction, or enlarge the pool.`;
   }
 
-  private check(): void {
-    if (this.transactions.size >= (this.size ?? 2)) this.filledAt = performance.now();
+  private recordIfFull(): void {
+    if (this.waitingTransactions.size >= (this.size ?? 2)) this.filledAt = performance.now();
   }
 }
 
-const ON_THE_CLIENT =
+const CLS_CLIENT_ADVICE =
   'With clsTransactions(), they may also wait for a query on the client itself, which needs a second connection. Send it through txHost.tx. ';
 
-const LOOK_MS = 100;
+const CHECK_INTERVAL_MS = 100;
 
 /**
  * How long a standstill may last before end hooks give up their connections, if waiting hooks have most of the pool. It is short, because a
@@ -214,7 +215,7 @@ const STANDSTILL_OF_HOOKS_MS = 1_000;
 const STANDSTILL_MS = 3_000;
 
 /** The default size of the pools of `pg`, `mysql2` and `mariadb`. */
-const USUAL_SIZE = 10;
+const DEFAULT_POOL_SIZE = 10;
 
 const HANG_MS = 10_000;
 

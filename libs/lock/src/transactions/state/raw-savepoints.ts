@@ -7,7 +7,7 @@
  */
 import { isOneQuery, isSavepointStatement, statementsOf, type SqlFamily } from '../../sql/statements.js';
 
-const MAY_NAME_ONE = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
+const MAY_NAME_SAVEPOINT = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
 
 /** Matches a savepoint statement and its name. `statementsOf` has replaced a quoted name by spaces, so such a name counts as empty. */
 const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|SAVEPOINT)\b)*\s*(\S*)$/i;
@@ -22,7 +22,7 @@ export class RawSavepoints {
   private readonly names: string[] = [];
 
   static mayBeIn(sql: string): boolean {
-    return !isOneQuery(sql) && MAY_NAME_ONE.test(sql);
+    return !isOneQuery(sql) && MAY_NAME_SAVEPOINT.test(sql);
   }
 
   get isOpen(): boolean {
@@ -54,11 +54,11 @@ export class RawLevels {
   private newest: RawLevel | undefined;
 
   /** Call this with SQL that has just been sent. If the SQL fails, as when PostgreSQL rejects a RELEASE, the savepoint stays open. */
-  follow(sql: string, family: SqlFamily, answer: Promise<unknown>): void {
+  follow(sql: string, family: SqlFamily, response: Promise<unknown>): void {
     if (!isSavepointStatement(sql)) return;
     const before = this.newest;
     this.note(sql, family);
-    answer.catch(() => (this.newest = before));
+    response.catch(() => (this.newest = before));
   }
 
   note(sql: string, family: SqlFamily): void {

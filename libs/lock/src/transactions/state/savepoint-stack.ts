@@ -63,7 +63,7 @@ export class SavepointStack {
   /** Releases the newest savepoint, and begins a new one for the same level. */
   async restart(level: Level): Promise<void> {
     await this.sendRelease(level);
-    level.passOn();
+    level.mergeIntoEnclosing();
     level.savepoint = level.handle = undefined;
     level.savepoint = await this.nextMaker()(level).catch((error: unknown) => {
       this.owner.fail(error as Error);
@@ -81,15 +81,15 @@ export class SavepointStack {
     const undone = savepoints.slice(0, savepoints.indexOf(level) + 1);
     if (undone.length === 0) return;
     try {
-      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw undidOthers(owner);
+      if (undone.some((each) => !each.isUndone || each.harmsOthers)) throw undoneWorkError(owner);
       for (const { savepoint } of undone.slice(0, -1)) {
         if (savepoint?.isOfClient === true) await savepoint.rollBack(owner.refusal());
       }
       await level.savepoint?.rollBack(error);
       for (const each of undone) this.pop(each);
-      const reads = undone.flatMap((each) => each.doubtfulReads);
+      const reads = undone.flatMap((each) => each.possiblyWritingReads);
       const functions = reads.length === 0 ? [] : await this.askFunctions();
-      if (reads.some((sql) => mayCall(sql, functions))) throw undidOthers(owner);
+      if (reads.some((sql) => mayCall(sql, functions))) throw undoneWorkError(owner);
       if (queue.wasReadBeside(level)) warnOfRead(owner);
       owner.link.savepointUndone?.();
     } catch (failure) {
@@ -171,7 +171,7 @@ export class SavepointStack {
   }
 }
 
-function undidOthers(owner: Owner): Error {
+function undoneWorkError(owner: Owner): Error {
   return owner.usageError(
     'a nested transaction was rolled back, and with it the work of code that ran beside it. Send that work through ' +
       `${owner.wording.handle}, or start it after that transaction has ended`,

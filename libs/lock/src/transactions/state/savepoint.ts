@@ -14,7 +14,7 @@ export interface Savepoint {
   release(result?: unknown): Promise<unknown>;
   rollBack(error: unknown): Promise<unknown>;
   /** What the caller of the nested transaction gets, after the transaction's work has failed with this error. */
-  answer(error: unknown): Promise<unknown>;
+  resultAfterFailure(error: unknown): Promise<unknown>;
 }
 
 /** @param staysAfterRollback - whether a rollback sends only ROLLBACK TO and no RELEASE, as TypeORM's rollback does */
@@ -33,7 +33,7 @@ export async function savepointBySql(
       await send(`ROLLBACK TO SAVEPOINT ${name}`);
       if (!staysAfterRollback) await release();
     },
-    answer: (error) => Promise.reject(error),
+    resultAfterFailure: (error) => Promise.reject(error),
   };
 }
 
@@ -73,7 +73,7 @@ export function savepointByClient(
             reject(error);
             return outcome.catch(() => undefined);
           },
-          answer: (error) =>
+          resultAfterFailure: (error) =>
             rollback !== undefined && rollback.error === error ? outcome : Promise.reject(error),
         });
       });

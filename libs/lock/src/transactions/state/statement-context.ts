@@ -6,19 +6,24 @@ import { currentFrame, runAt, type Frame } from '../../core/call-tree/frames.js'
 import type { Level } from './level.js';
 
 /** The frame around internal statements. `savepoint` is set if they begin or end that savepoint. */
-interface OwnFrame extends Frame {
+interface InternalFrame extends Frame {
   readonly isOwn: true;
   readonly savepoint: Level | undefined;
 }
 
 export function runAsOwn<T>(work: () => T, savepoint?: Level): T {
-  const frame: OwnFrame = { outer: undefined, node: { kind: 'step', isOver: true }, isOwn: true, savepoint };
+  const frame: InternalFrame = {
+    outer: undefined,
+    node: { kind: 'step', isOver: true },
+    isOwn: true,
+    savepoint,
+  };
   return runAt(frame, work);
 }
 
-export function ownFrame(): OwnFrame | undefined {
+export function ownFrame(): InternalFrame | undefined {
   const frame = currentFrame();
-  return frame !== undefined && 'isOwn' in frame ? (frame as OwnFrame) : undefined;
+  return frame !== undefined && 'isOwn' in frame ? (frame as InternalFrame) : undefined;
 }
 
 /** Whether the running code is part of a statement that has the connection. The end of the transaction waits for such code. */

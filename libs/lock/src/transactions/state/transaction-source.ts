@@ -4,7 +4,7 @@ import { Logger } from '../../utils/logger.js';
 import { missingMembersText } from '../../utils/private-members.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import { askTenantCatalog, TenantCatalog } from '../../sql/tenant-catalog.js';
-import { PoolWatch } from './pool-monitor.js';
+import { PoolMonitor } from './pool-monitor.js';
 
 /** The phrases that one ORM puts into messages that all ORMs share, so that a user of Knex gets no advice for TypeORM. */
 export interface Wording {
@@ -26,18 +26,18 @@ export const PLAIN_WORDING: Wording = {
   useCallback: 'Give that transaction a callback',
 };
 
-const CATALOG_LIFE_MS = 10_000;
+const CATALOG_TTL_MS = 10_000;
 
 /**
  * How long calls wait for another call's query of the tenant catalog. After this time, one more call sends the query, because the first
  * call's connection may hang, or wait for a table that another call has locked.
  */
-const SHARED_QUESTION_MS = 3_000;
+const MAX_CATALOG_WAIT_MS = 3_000;
 
 /** What the library remembers of one data source or transaction host. Each data layer adds its own members. */
 export class TransactionSource {
   /** The views and routines that return rows of the snapshot even to a locking read. Undefined until `Snapshot` has queried them. */
-  closedViews: readonly string[] | undefined;
+  unlockableViews: readonly string[] | undefined;
   /** The stored functions that may write. Undefined until the database was queried for them. */
   functions: readonly string[] | undefined;
   /** Whether a start hook on this data source has ever set a tenant, in a transaction with nested calls. */
@@ -47,13 +47,13 @@ export class TransactionSource {
    * a write of this client outside a call's transaction. Undefined if such writes are not rejected.
    */
   client: object | undefined;
-  readonly pool = new PoolWatch();
+  readonly pool = new PoolMonitor();
   wording = PLAIN_WORDING;
   /** The warnings that were logged. The set stays small, because warnings name methods, never keys. */
   private readonly warnings = new Set<string>();
   private tenants: { readonly catalog: TenantCatalog; readonly until: number } | undefined;
   /** Set while one call queries the tenant catalog. Resolves when another call may send that query. */
-  private asking: Promise<unknown> | undefined;
+  private catalogQuery: Promise<unknown> | undefined;
 
   /** Whether the client shows the running code no transaction, although the code's frames may be inside one. */
   get isSuspended(): boolean {
@@ -69,21 +69,21 @@ export class TransactionSource {
    */
   async tenantCatalog(family: SqlFamily, send?: (sql: string) => Promise<unknown>): Promise<TenantCatalog> {
     const isOld = (): boolean => (this.tenants?.until ?? 0) <= performance.now();
-    while (send !== undefined && isOld() && this.asking !== undefined) await this.asking;
+    while (send !== undefined && isOld() && this.catalogQuery !== undefined) await this.catalogQuery;
     if (send !== undefined && isOld()) {
-      const answered = this.askForTenants(family, send);
-      const ends = [answered.catch(() => undefined), sleep(SHARED_QUESTION_MS, undefined, { ref: false })];
-      this.asking = Promise.race(ends).then(() => (this.asking = undefined));
-      await answered;
+      const loading = this.loadTenantCatalog(family, send);
+      const ends = [loading.catch(() => undefined), sleep(MAX_CATALOG_WAIT_MS, undefined, { ref: false })];
+      this.catalogQuery = Promise.race(ends).then(() => (this.catalogQuery = undefined));
+      await loading;
     }
     return this.tenants?.catalog ?? new TenantCatalog(family);
   }
 
-  private async askForTenants(family: SqlFamily, send: (sql: string) => Promise<unknown>): Promise<void> {
+  private async loadTenantCatalog(family: SqlFamily, send: (sql: string) => Promise<unknown>): Promise<void> {
     const askedAt = performance.now();
     const catalog = await askTenantCatalog(family, send);
-    const life = Math.min(1_000 * (performance.now() - askedAt), 30 * CATALOG_LIFE_MS);
-    this.tenants = { catalog, until: askedAt + Math.max(life, CATALOG_LIFE_MS) };
+    const life = Math.min(1_000 * (performance.now() - askedAt), 30 * CATALOG_TTL_MS);
+    this.tenants = { catalog, until: askedAt + Math.max(life, CATALOG_TTL_MS) };
   }
 
   warnOnce(warning: string): void {

@@ -160,10 +160,10 @@ export class Transaction implements TransactionScope {
   private isSettled = false;
   private settlingSince: number | undefined;
   private savepointStack: SavepointStack | undefined;
-  private askingFunctions: Promise<readonly string[]> | undefined;
+  private functionsQuery: Promise<readonly string[]> | undefined;
   /** Whether one of the transaction's savepoints was rolled back from outside while its code still ran: see `Level.isOrphan`. */
   private hasOrphans = false;
-  private ownEnding: Ending | undefined;
+  private lazyEnding: Ending | undefined;
   private cleaningUp: Promise<void> | undefined;
   private readonly isBegunInLock = holderAround(currentFrame()) !== undefined;
 
@@ -191,12 +191,12 @@ export class Transaction implements TransactionScope {
 
   /** Commits or rolls back the transaction. The object is created on demand, because most transactions without a lock never need it. */
   get ending(): Ending {
-    return (this.ownEnding ??= new Ending(this));
+    return (this.lazyEnding ??= new Ending(this));
   }
 
   /** Whether the database server has ended the transaction by itself, as after a deadlock or a broken connection. */
   get isLost(): boolean {
-    return this.ownEnding?.loss !== undefined;
+    return this.lazyEnding?.loss !== undefined;
   }
 
   get begunBy(): Link['begunBy'] {
@@ -350,17 +350,17 @@ export class Transaction implements TransactionScope {
     this.mayHaveWritten ||= purpose === 'write';
     if (purpose === 'write' && level.rows !== 'written' && effectOf(statement) === 'rows')
       level.effective.rows = 'written';
-    const isPlain = !this.hasRules(level);
-    const sharesSlot = isPlain && this.link.needsOrder !== true;
+    const isWithoutLock = !this.hasRules(level);
+    const sharesSlot = isWithoutLock && this.link.needsOrder !== true;
     const request: ConnectionRequest = {
       purpose,
       level,
       statement,
       frame: currentFrame(),
-      isPlain,
+      isWithoutLock,
       sharesSlot,
     };
-    const noted = (slot: Slot): Promise<T> => {
+    const recordAndSend = (slot: Slot): Promise<T> => {
       if (slot.isFlushed) return inside(slot);
       // The code of a rolled-back savepoint may still send `SELECT create_order()`, which looks like a read. The function's writes must not
       // be stored, so the read gets a savepoint that is rolled back too. On PostgreSQL the read then fails, as it does after the whole
@@ -382,10 +382,10 @@ export class Transaction implements TransactionScope {
       this.queue.noteQuery(request, this.hasLocks, this.link.family);
       return inside(slot);
     };
-    const isGuest = purpose === 'read' && this.isOpen && level.effective !== this.queue.top;
-    if (isGuest && typeof statement === 'string' && mayCallAny(statement))
+    const isInterleaved = purpose === 'read' && this.isOpen && level.effective !== this.queue.top;
+    if (isInterleaved && typeof statement === 'string' && mayCallAny(statement))
       this.classifyRead(request, statement);
-    return this.dispatch(request, noted, late);
+    return this.dispatch(request, recordAndSend, late);
   }
 
   /**
@@ -403,7 +403,7 @@ export class Transaction implements TransactionScope {
 
   /** Lists the stored functions of the database that may write. The database is queried once per transaction. */
   askFunctions(): Promise<readonly string[]> {
-    return (this.askingFunctions ??= this.sendFirst(() => this.stack.askFunctions()));
+    return (this.functionsQuery ??= this.sendFirst(() => this.stack.askFunctions()));
   }
 
   /**
@@ -466,8 +466,8 @@ export class Transaction implements TransactionScope {
       try {
         if (slot !== undefined && (slot === entering || slot.isFlushed || this.admits(request, mayBeLate))) {
           // A lock or a new savepoint needs the tenant settings of its level. For a query, the gate applies them.
-          const isOwnWork = purpose === 'lock' || purpose === 'begin' || purpose === 'manual begin';
-          const preparing = isOwnWork ? this.link.settings?.apply(level) : undefined;
+          const needsSettings = purpose === 'lock' || purpose === 'begin' || purpose === 'manual begin';
+          const preparing = needsSettings ? this.link.settings?.apply(level) : undefined;
           if (preparing !== undefined) await preparing;
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
@@ -561,7 +561,7 @@ export class Transaction implements TransactionScope {
     try {
       await this.dispatch(request, release, () => Promise.reject(this.refusal()));
     } catch (error) {
-      this.ending.noteRefusal(error);
+      this.ending.recordAbortedError(error);
       throw error;
     }
   }
@@ -645,7 +645,7 @@ export class Transaction implements TransactionScope {
       // A locked call needs no second wait: the call has run `beforeRollback` already, before it let its event listeners start.
       if (!joinsAllQueries) await this.beforeRollback(level);
       await this.undo(level, error);
-      return savepoint.answer(error) as Promise<T>;
+      return savepoint.resultAfterFailure(error) as Promise<T>;
     }
   }
 
@@ -674,7 +674,7 @@ export class Transaction implements TransactionScope {
 
   noteWait(): void {
     const pool = this.link.source?.pool;
-    if (this.isOpen && pool?.add(this) === true) this.onEnd(() => pool.delete(this));
+    if (this.isOpen && pool?.addWaiter(this) === true) this.onEnd(() => pool.deleteWaiter(this));
   }
 
   adviceSince(time: number): string | undefined {
@@ -740,9 +740,9 @@ export class Transaction implements TransactionScope {
       const lost = signals().find(({ aborted }) => aborted);
       if (lost !== undefined) this.fail(lost.reason as Error);
     };
-    const heard = signals();
+    const observed = signals();
     const checks = (this.checks ??= new Set());
-    for (const signal of heard) {
+    for (const signal of observed) {
       // Any number of nested calls may borrow one lock, and each listens to the lock's signal. Node would warn of more than ten listeners.
       if (checks.size > 0) setMaxListeners(0, signal);
       signal.addEventListener('abort', check);
@@ -751,7 +751,7 @@ export class Transaction implements TransactionScope {
     check();
     return () => {
       checks.delete(check);
-      for (const signal of heard) signal.removeEventListener('abort', check);
+      for (const signal of observed) signal.removeEventListener('abort', check);
     };
   }
 
@@ -771,11 +771,12 @@ export class Transaction implements TransactionScope {
    */
   settle(ttl = 0): Promise<void> | undefined {
     // A locked method may itself commit the transaction that it was given. That commit must not wait for the method, which awaits it.
-    if (this.hasMembers) for (const call of nodesOf(currentFrame()).filter(isCall)) this.pending.forget(call);
+    if (this.hasPendingWork)
+      for (const call of nodesOf(currentFrame()).filter(isCall)) this.pending.forget(call);
     return this.isSettled && this.queue.top === this.root ? undefined : this.untilSettled(ttl);
   }
 
-  private get hasMembers(): boolean {
+  private get hasPendingWork(): boolean {
     return this.pendingWork?.isEmpty === false;
   }
 
@@ -786,13 +787,15 @@ export class Transaction implements TransactionScope {
       this.isSettled = true;
       await nextImmediate();
       if (!this.isOpen) break;
-      const hasParts = this.hasMembers || queue.top !== queue.root;
-      if (!hasParts) this.stopStreams(queue.root);
-      const limit = hasParts || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
+      const hasUnfinishedWork = this.hasPendingWork || queue.top !== queue.root;
+      if (!hasUnfinishedWork) this.stopStreams(queue.root);
+      const limit =
+        hasUnfinishedWork || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = (this.pendingWork?.lastProgress() ?? settlingSince) + limit - performance.now();
       if (left <= 0) this.failForListener();
       // If no lock is involved, the COMMIT just follows the running queries, and waits for no later ones.
-      this.isSettled = left <= 0 || !(hasParts || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
+      this.isSettled =
+        left <= 0 || !(hasUnfinishedWork || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);
     }
     if (queue.top !== queue.root) await this.dropSavepoints();
@@ -837,7 +840,7 @@ export class Transaction implements TransactionScope {
     this.checkLocks();
     const { root, top } = this.queue;
     if (root.deferredError !== undefined) this.fail(root.deferredError);
-    if (this.hasMembers || top !== root) this.abortUnfinishedWork();
+    if (this.hasPendingWork || top !== root) this.abortUnfinishedWork();
     if (!this.isOpen) throw this.failure ?? this.refusal();
     this.state = 'ending';
     this.queue.dismiss();
@@ -918,12 +921,12 @@ export class Transaction implements TransactionScope {
   private cleanUp(): Promise<void> {
     const cleanUps = this.cleanUps?.splice(0).reverse();
     if (cleanUps !== undefined)
-      return Promise.all(cleanUps.map(async (each) => each())).then(() => this.tellEnd());
-    this.tellEnd();
+      return Promise.all(cleanUps.map(async (each) => each())).then(() => this.announceEnd());
+    this.announceEnd();
     return DONE;
   }
 
-  private tellEnd(): void {
+  private announceEnd(): void {
     for (let level = this.queue.top; level.enclosing !== undefined; level = level.enclosing)
       level.ended.set(false);
     this.root.ended.set(this.state === 'committed');
@@ -943,7 +946,7 @@ export class Transaction implements TransactionScope {
 
   /** The error for a query or call that arrives after the transaction, or its savepoint, has ended. */
   refusal(): Error {
-    const { failure = this.ownEnding?.loss, firstKey: key } = this;
+    const { failure = this.lazyEnding?.loss, firstKey: key } = this;
     if (failure instanceof LockLostError) {
       const isRolledBack = this.frame?.joinsAllQueries === true && this.ending.isUndone(this.root);
       const { reason, strategy, remedy } = failure;

@@ -15,7 +15,13 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { SETTINGS } from '../../sql/connection-settings.js';
 import type { TenantCatalog } from '../../sql/tenant-catalog.js';
 import type { Level } from '../state/level.js';
-import { chainOf, hookBehind, isSame, type Entry, type SettingValues } from './setting-values.js';
+import {
+  chainOf,
+  lastHookEntry,
+  hasSameValue,
+  type SettingEntry,
+  type SettingValues,
+} from './setting-values.js';
 
 const OFF = /^(?:|off|false|no|[fn0])$/i;
 
@@ -50,14 +56,16 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
       all.filter(([name]) => catalog.useOf(name) === 'rows'),
     );
     if (own.length === 0 || others.length === 0) continue;
-    await values.learn(
+    await values.loadValues(
       level,
       [...own, ...others].map(([name]) => name),
     );
     const changed = own.filter(
-      ([name, entry]) => !around.get(name)?.order || !isSame(entry, around.get(name)),
+      ([name, entry]) => !around.get(name)?.order || !hasSameValue(entry, around.get(name)),
     );
-    const isOtherBranch = changed.some(([name, { isOfHook }]) => isOfHook && !hookBehind(around.get(name)));
+    const isOtherBranch = changed.some(
+      ([name, { isOfHook }]) => isOfHook && !lastHookEntry(around.get(name)),
+    );
     const isByHand = each.ownsSettings && own.some(([, { isOfHook }]) => !isOfHook);
     for (const [name, entry] of others) {
       if (OFF.test(entry.value ?? '')) continue;
@@ -93,7 +101,7 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
  * Whether a setting ends with the transaction, as after `SET LOCAL`. A hook may make a session's setting only once per connection, so the
  * absence of that setting in a later run of the hook means nothing.
  */
-function isLocal(name: string, { query }: Entry): boolean {
+function isLocal(name: string, { query }: SettingEntry): boolean {
   return query === undefined || SETTINGS.postgres.localNamesIn(...query).includes(name);
 }
 

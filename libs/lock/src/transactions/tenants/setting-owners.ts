@@ -34,7 +34,7 @@ export function throughHandle<T>(handle: Level, running: Level, work: () => T): 
   return owner === running ? work() : runInside(nodeOf(owner, false), work);
 }
 
-export function asStartOf<T>(level: Level, hook: () => T): T {
+export function runAsStartHook<T>(level: Level, hook: () => T): T {
   return runInside(nodeOf(level, true), hook);
 }
 
@@ -48,8 +48,8 @@ export function ownerAround(): Owner | undefined {
   return found;
 }
 
-function nodeOf(settingsOf: Level, isStartAgain: boolean): Owner {
-  return { kind: 'step', isOver: false, settingsOf, isStartAgain };
+function nodeOf(settingsOf: Level, isReplay: boolean): Owner {
+  return { kind: 'step', isOver: false, settingsOf, isStartAgain: isReplay };
 }
 
 function isOwner(node: TreeNode): node is Owner {

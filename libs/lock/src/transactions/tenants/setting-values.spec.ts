@@ -1,12 +1,12 @@
-import { fateOf, type Entry } from './setting-values.js';
+import { fateOf, type SettingEntry } from './setting-values.js';
 
-const OF_CALLER: Entry = { order: 1, value: 'a' };
-const OTHER: Entry = { order: 2, value: 'b' };
+const OF_CALLER: SettingEntry = { order: 1, value: 'a' };
+const OTHER: SettingEntry = { order: 2, value: 'b' };
 const PLAIN = { ownsSettings: false, isOfNestedCall: false, isDoubtful: false, isWatched: false };
 const CALL = { ...PLAIN, isOfNestedCall: true, isDoubtful: true };
 const TENANT = { ...CALL, isWatched: true };
 
-it.each<[string, string, Entry, typeof PLAIN, Entry?]>([
+it.each<[string, string, SettingEntry, typeof PLAIN, SettingEntry?]>([
   ['in a plain savepoint', 'stays', OTHER, PLAIN],
   ['by a hook of a plain savepoint', 'stays', { ...OTHER, isOfHook: true }, PLAIN],
   ['only to hide another', 'ends', { ...OTHER, isHidden: true }, PLAIN],
@@ -16,7 +16,7 @@ it.each<[string, string, Entry, typeof PLAIN, Entry?]>([
   ['in a nested call', 'in doubt', OTHER, CALL],
   ['for another tenant in a doubtful scope', 'in doubt', OTHER, { ...TENANT, ownsSettings: true }],
   ["for the caller's tenant", 'ends', { order: 2, value: 'a' }, TENANT],
-  ['for a tenant in doubt', 'in doubt', OTHER, TENANT, { ...OTHER, left: { replaces: true } }],
+  ['for a tenant in doubt', 'in doubt', OTHER, TENANT, { ...OTHER, leftBehind: { replaces: true } }],
 ])('a setting that is made %s: %s', (...[, fate, entry, level, before]) => {
   expect(fateOf(entry, before ?? OF_CALLER, level)).toBe(fate);
 });

@@ -14,27 +14,27 @@ import type { Level } from '../state/level.js';
 import type { TransactionSource } from '../state/transaction-source.js';
 import type { Transaction } from '../state/transaction.js';
 import { isOn } from './inherited-settings.js';
-import { asStartOf } from './setting-owners.js';
-import { hookBehind, isSame, type SettingValues } from './setting-values.js';
+import { runAsStartHook } from './setting-owners.js';
+import { lastHookEntry, hasSameValue, type SettingValues } from './setting-values.js';
 
 interface Context {
   readonly values: SettingValues;
   namesOf(query: Query): Promise<ChangedNames>;
   useOf(name: string | undefined): Promise<Use | undefined>;
   askCatalog(): Promise<TenantCatalog>;
-  catchUp(): Promise<void>;
+  processDeferred(): Promise<void>;
 }
 
 /** @param hasSetTenant - whether the start hooks have set a tenant when this transaction began */
-export type StartHook = (isSure: boolean) => Promise<unknown>;
+export type StartHook = (hasSetTenant: boolean) => Promise<unknown>;
 
 /** Records what the start hooks of one transaction have done, and runs them again if that is safe. */
-export class RepeatedStart {
+export class StartHookReplay {
   /** The statements of the start hooks that may have changed a setting. */
   private setters: Query[] | undefined;
   private hasWritten = false;
   /** Whether the start hooks have done more than set constants, for example read a table or called a function. */
-  private hasLooked = false;
+  private doesMoreThanSet = false;
 
   constructor(
     private readonly link: { readonly transaction: Transaction; readonly source: TransactionSource },
@@ -48,7 +48,7 @@ export class RepeatedStart {
   /** Call this with each statement of the start hooks. `setter` is the statement with its parameters, if it may change a setting. */
   note(statement: Statement, setter: Query | undefined): void {
     this.hasWritten ||= effectOf(statement) === 'rows' && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
-    this.hasLooked ||=
+    this.doesMoreThanSet ||=
       !setter || !setsConstants(setter, 'postgres') || functionsCalledBy(setter[0]).length > 0;
     if (setter === undefined) return;
     (this.setters ??= []).push(setter);
@@ -64,10 +64,10 @@ export class RepeatedStart {
 
   private async runIn(level: Level, hook: StartHook): Promise<boolean> {
     const { transaction } = this.link;
-    const isSure = await transaction.sendQueued(() => this.setsTenant());
-    if (isSure === undefined) return false;
-    if (isSure && this.hasLooked) await transaction.sendQueued(() => this.hideFirstRun(level));
-    await asStartOf(level, () => hook(isSure));
+    const hasSetTenant = await transaction.sendQueued(() => this.setsTenant());
+    if (hasSetTenant === undefined) return false;
+    if (hasSetTenant && this.doesMoreThanSet) await transaction.sendQueued(() => this.hideFirstRun(level));
+    await runAsStartHook(level, () => hook(hasSetTenant));
     return transaction.sendQueued(() => this.keepIfNew(level));
   }
 
@@ -77,13 +77,13 @@ export class RepeatedStart {
    */
   private async hideFirstRun(level: Level): Promise<void> {
     const { values } = this.context;
-    await this.context.catchUp();
+    await this.context.processDeferred();
     const names = [...values.viewOf(level)]
       .filter(([name, { isOfHook }]) => isOfHook && (name === 'role' || name.includes('.')))
       .sort(([, a], [, b]) => b.order - a.order)
       .map(([name]) => name);
     await values.apply(level);
-    await values.learn(level, names);
+    await values.loadValues(level, names);
     for (const name of names) values.hide(level, name);
     await values.apply(level);
   }
@@ -119,12 +119,12 @@ export class RepeatedStart {
     const tenants: string[] = [];
     for (const [name, entry] of own)
       if (entry !== around.get(name) && (await this.context.useOf(name)) !== undefined) tenants.push(name);
-    await values.learn(level, tenants);
+    await values.loadValues(level, tenants);
     const isNew = tenants.some((name) => {
-      const [entry, before] = [own.get(name) ?? {}, hookBehind(around.get(name))];
+      const [entry, before] = [own.get(name) ?? {}, lastHookEntry(around.get(name))];
       // An empty tenant isn't a new one: it comes from a callback that has lost its async context. But emptying a switch that was on
       // counts.
-      return !isSame(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
+      return !hasSameValue(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();
     return isNew;
