@@ -160,7 +160,7 @@ describe('the walk-through, pasted into one application,', () => {
     await storeOneItem(42);
     await expectShopAndJob(postgres.url);
     await expectLastItemSoldOnce(4);
-    expect(app.output).toContain('transactions: in every call of typeormLock()');
+    expect(app.output).toContain('typeormLock locks across all servers; sqlLock "jobs" locks');
   });
 });
 

@@ -118,6 +118,6 @@ describe('a job with oncePerTick stores its later runs', () => {
     await expect(locks.run('settings', change, { transaction: true })).rejects.toThrow('once');
     await expectLaterRuns();
     later.open();
-    await expect(write).rejects.toThrow('outsideLocks()');
+    await expect(write).rejects.toThrow('start it in outsideLocks(');
   });
 });

@@ -96,7 +96,7 @@ describeOnDatabases('the calls of typeormLock()', (bench, isPostgres) => {
       asks.open();
       await eventually(
         'it is logged',
-        () => printed().includes('set maxConnections to half'),
+        () => printed().includes('set maxConnections to less than half'),
         60_000,
       ).finally(gaveUp.open);
       await calls;
