@@ -1,30 +1,31 @@
 /**
- * A **follow-up** is the work of one `afterCommit()`. No call waits for its follow-ups, so each application keeps a list of them, for
- * its shut-down and for tests.
+ * A **follow-up** is the callback of one `afterCommit()`. No call waits for its follow-ups, so each application keeps a list of them, which
+ * the shutdown and tests can wait for.
  *
  *     registered ──► due: its transaction has ended ──► running: the locks are released ──► over
  *
- * Only due follow-ups are awaited, because an open transaction may itself be waiting for the shut-down.
+ * Only due follow-ups are awaited, because a transaction that is still open may itself be waiting for the shutdown.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../utils/process-global.js';
 
 const running = processGlobal('follow-up', () => new AsyncLocalStorage<FollowUp>());
 
-/** The lists that have a follow-up, each with the label of its application's call. */
+/** The lists that a follow-up is in, one per application. Each value is the label of that application's call around the `afterCommit()`. */
 export type FollowUpOwners = ReadonlyMap<FollowUps, string>;
 
 export class FollowUp {
   private resolve: (() => void) | undefined;
   readonly ended = new Promise<void>((resolve) => (this.resolve = resolve));
   private readonly owners: FollowUpOwners;
-  /** Whether its work has not begun. */
+  /** Whether the callback has not begun yet. */
   isWaiting = true;
 
   /**
-   * Without a call around it, a follow-up belongs to the owners of the follow-up that has registered it.
+   * If `afterCommit()` is called inside another follow-up and outside any locked call, the new follow-up joins the lists of that other
+   * follow-up.
    *
-   * Outside any locked call and follow-up, it has no owner, so no shut-down waits for it.
+   * Outside any locked call and any follow-up, the new follow-up is in no list, so no shutdown waits for it.
    */
   constructor(
     owners: FollowUpOwners,
@@ -35,7 +36,8 @@ export class FollowUp {
   }
 
   run<T>(work: () => T): T {
-    // Frees the calls and transactions, because a timer of the work may keep this object for long.
+    // The old `isDue` refers to the calls and transactions around `afterCommit()`. Replacing it lets them be garbage collected, even if a
+    // timer in the callback keeps this object alive for a long time.
     this.isDue = always;
     this.isWaiting = false;
     return running.run(this, work);
@@ -65,13 +67,13 @@ export class FollowUps {
     this.labels.delete(followUp);
   }
 
-  /** Removes the follow-up that the running code is inside, so that the code doesn't wait for itself. */
+  /** Removes the follow-up that the running code is inside. Otherwise a callback that calls `app.close()` would wait for itself. */
   excuseCaller(): void {
     const own = running.getStore();
     if (own !== undefined) this.delete(own);
   }
 
-  /** Removes the due follow-ups, or the chosen ones among them, and returns their number per label. */
+  /** Stops tracking the due follow-ups that pass `isChosen`, and returns how many were removed for each method's label. */
   abandon(isChosen: (followUp: FollowUp) => boolean = always): ReadonlyMap<string, number> {
     const counts = new Map<string, number>();
     for (const [followUp, label] of this.labels) {

@@ -4,12 +4,14 @@
  *     call ─► transaction ─┬─► nested call
  *                          └─► nested call ─► nested call
  *
- * - A **frame** is the place of the running code in the tree: a node, and a link outwards. `AsyncLocalStorage` keeps it.
+ * - A **frame** is the place of the running code in the tree: a node, and the next frame outwards. `AsyncLocalStorage` stores it.
  * - A **hold** is the right of one call or transaction to one key (`hold.ts`).
- * - A nested call **borrows** a key that its caller holds, without asking the store (`reentrancy.ts`).
- * - Nested calls that borrow the same key exclusively run one at a time: each has a **turn** (`turns.ts`).
- * - A transaction that was begun by hand has no frame around its code. TypeORM's leaves a **mark** (`manual-transactions.ts`).
- * - A transaction keeps the exclusive locks that are taken inside it until it ends. `transaction-scope.ts` has all that is known of it here.
+ * - A nested call **borrows** a key that its caller holds, without a request to the store (`reentrancy.ts`).
+ * - Nested calls that borrow the same key exclusively run one at a time: each has a **turn** (`turn-queue.ts`).
+ * - A **manual transaction** is begun without a callback, so no frame wraps its code. TypeORM's `startTransaction()` adds a node to its
+ *   caller's frames instead (`manual-transactions.ts`).
+ * - A transaction keeps the exclusive locks that are taken inside it until the transaction ends. `transaction-scope.ts` is all that this
+ *   folder knows about transactions.
  *
  * Read this file first, then `hold.ts` and `reentrancy.ts`.
  */
@@ -17,70 +19,81 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../utils/process-global.js';
 import type { FollowUps } from './after-commit-follow-ups.js';
 
-/** The place of code in the tree. */
+/** One entry in the chain of locked calls and transactions around the running code, like an entry of a call stack. */
 export interface Frame {
   outer: Frame | undefined;
   node: TreeNode;
   /** Set if the node is a transaction: see `ScopeFrame`. */
   transaction?: unknown;
-  /** Set in a `lease.run()` of `acquire()` or `lead()`, unless the lock is a transaction. A run that ends before the release has its own outcome. */
+  /**
+   * Set inside `lease.run()` on a lease from `acquire()` or `lead()`, unless the lock is a transaction. If that run ends before the lease
+   * is released, its own success or failure decides whether the `afterCommit()` callbacks inside it run.
+   */
   readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
-  /** Set by {@link runAsStoreRequest}. */
+  /** True while a strategy acquires or releases a lock: see {@link runAsStoreRequest}. */
   readonly isAskingStore?: boolean;
 }
 
-/** Code that waits for other code of its tree, for example for a turn. */
+/** Describes code that is waiting for other code in the same call tree, such as a nested call that waits for its turn at a key. */
 export interface Wait {
-  /** The nodes that have to end first. */
+  /** The calls and transactions that must end before this wait can end. */
   blockers(): readonly TreeNode[];
-  /** Set if a call inside a transaction waits for a key at the store. The tree doesn't know its holder, so it has no blockers. */
+  /**
+   * Set if a call inside a transaction is waiting for a key at the store. The call tree doesn't know who holds that key, so the wait has no
+   * blockers.
+   */
   readonly atStore?: { readonly key: string; readonly askedAt: number; readonly waitTime: number };
 }
 
-/** Something that code runs inside. */
+/** A locked call, a transaction, or anything else that code can run inside: see `kind`. */
 export interface TreeNode {
   /**
-   * Tells nodes apart, because `instanceof` fails between copies of this package. A `step` is work of a transaction, such as a
-   * query. A `request` is one of HTTP, and a `mark` that of a manual transaction.
-   * `ended call` and `ended` replace nodes that are over, so that their memory is freed.
+   * Tells nodes apart, because `instanceof` fails if the package is loaded twice. A `step` is one piece of a transaction's work, such as a
+   * query. A `request` is an HTTP request, and a `mark` is a `ManualTransactionNode`. Nodes that are over are replaced by small nodes of
+   * the kinds `ended call` and `ended`, so that their memory is freed.
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /**
-   * Whether code that it started now runs as if outside. A call is over once it is done and begins to release its locks, and a
-   * transaction once it is committed, or forgotten (`Level.isForgotten`). A lost call, and a rolled-back transaction with locks, are never
-   * over, because their late code must still fail.
+   * Whether the node no longer counts, so that un-awaited code which began inside it runs as if outside it.
+   *
+   * A call is over once its work has ended and it begins to release its locks. A transaction is over once it is committed, or forgotten
+   * (`Level.isForgotten`). A call that lost its lock and a rolled-back transaction with locks are never over, because their un-awaited code
+   * must still fail.
    */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
-  /** Of a call, also an ended one: its method, and its application's list for `afterCommit()`. */
+  /** Only for a call, even an ended one: the name of its method, and its application's list of `afterCommit()` callbacks. */
   readonly label?: string;
   readonly followUps?: FollowUps;
-  /** The waits of the code inside it. */
+  /** What the code inside this node is currently waiting for. `wait-graph.ts` finds deadlocks with it. */
   waits?: Set<Wait>;
-  /** When the code inside it last made progress, by `performance.now()`. */
+  /** When the code inside this node last made progress, such as starting a query, by `performance.now()`. */
   activeAt?: number;
-  /** Number of steps that are running inside it. A node with one counts as making progress. */
+  /** The number of steps, such as queries, that are running inside this node. While one runs, the node counts as making progress. */
   runningSteps?: number;
 }
 
-/** A locked call, as the tree sees it. */
+/** The part of a locked call that the call tree needs. `LockedCall` implements it. */
 export interface CallNode extends TreeNode {
   readonly kind: 'call';
-  /** Its method, for messages: `StockService.decrease`. */
+  /** The name of the locked method, for messages: `StockService.decrease`. */
   readonly label: string;
   readonly keys: readonly string[];
   /** True for `acquire()` and `lead()`, whose caller releases the lease at a time that the library doesn't know. */
   readonly isReleasedByCaller: boolean;
-  /** Whether it has all its locks, and has not released them. */
+  /** Whether the call has acquired all its locks, and has not released them yet. */
   readonly isHolding: boolean;
-  /** Whether its work has ended, or its caller has released it. A nested call may still keep its locks. */
+  /** Whether the call's work has ended, or its lease was released by hand. An un-awaited nested call may still keep the locks held. */
   readonly isDone: boolean;
-  /** Whether a listener has made it, with a transaction and a key of the event's sender. The sender must not commit without it. */
+  /**
+   * True if an event listener has made this call, and the call has both a transaction and a key that the event's sender holds. The sender
+   * must then not commit without this call.
+   */
   readonly commitsWithSender?: boolean;
-  /** Resolves when its work has ended. */
+  /** Resolves when the call's work has ended. */
   done(): Promise<unknown>;
-  /** Resolves after its release, to whether it succeeded. */
+  /** Resolves after the call's locks are released, to whether the call succeeded. */
   succeeded(): Promise<boolean>;
 }
 
@@ -92,21 +105,24 @@ export interface Sender {
   /** The arguments of the event. */
   readonly event: readonly unknown[];
   /**
-   * Set while `emitAsync()` waits for its listeners, which then count as a part of the sending code. `outer` is the sender of that code,
-   * if it is a listener itself.
+   * Set while `emitAsync()` waits for its listeners, which then count as a part of the emitting code. If the emitting code is itself a
+   * listener, `outer` is the sender of that listener's event.
    */
   awaiting?: { readonly outer: Sender | undefined } | undefined;
 }
 
-/** `emit()`, `emitAsync()` and `publish()` set it for their listeners. */
+/** Tells a listener which code has emitted its event. The patched `emit()`, `emitAsync()` and `publish()` set it. */
 export const senders = processGlobal('senders', () => new AsyncLocalStorage<Sender | undefined>());
 
-/** The place of the running code. It may include nodes that are over. */
+/** The innermost frame around the running code. Its chain may include calls and transactions that are over. */
 export function currentFrame(): Frame | undefined {
   return frames.getStore();
 }
 
-/** {@link currentFrame} without the nodes that are over, which it unlinks. Otherwise a method that schedules itself again would keep all its earlier runs. */
+/**
+ * Like {@link currentFrame}, but skips the nodes that are over, and removes them from the chain. Otherwise a locked method that schedules
+ * itself again with a timer would keep all its earlier runs in memory.
+ */
 export function activeFrame(): Frame | undefined {
   const innermost = firstLiving(frames.getStore());
   for (let frame = innermost; frame !== undefined; frame = frame.outer)
@@ -136,14 +152,17 @@ export function runAt<T>(frame: Frame | undefined, work: () => T): T {
 }
 
 /**
- * Like {@link runAt}, for the rest of the running code. Its callers up to the last `await` get the frame too, and so does all that they
- * start afterwards.
+ * Sets the frame for the rest of the running code, without a callback as in {@link runAt}. The frame also leaks to the callers of that
+ * code, back to the last `await`, and to everything that those callers start afterwards.
  */
 export function enterFrame(frame: Frame): void {
   frames.enterWith(frame);
 }
 
-/** Asks a strategy for a lock, or for its release. It may keep its locks in the application's database, beside the transaction of the running code. */
+/**
+ * Runs a strategy's acquire or release, and flags the frame as a store request. A strategy may keep its locks in the application's
+ * database, and its queries then rightly run outside the transaction of the running code.
+ */
 export function runAsStoreRequest<T>(ask: () => T): T {
   const frame = currentFrame();
   return frame === undefined ? ask() : frames.run({ ...frame, isAskingStore: true }, ask);
@@ -164,7 +183,7 @@ export function isCall(node: TreeNode): node is CallNode {
   return node.kind === 'call';
 }
 
-/** The innermost call that holds its locks. */
+/** The innermost locked call around a frame that still holds its locks. */
 export function holderAround(innermost: Frame | undefined): CallNode | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (isCall(frame.node) && frame.node.isHolding) return frame.node;

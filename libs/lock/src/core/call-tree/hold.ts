@@ -1,8 +1,8 @@
 /**
- * A **hold** is one call's right to a key. Nested calls borrow it, so that they don't wait for their own caller, and the last to leave
- * releases the lock.
+ * A **hold** is one call's right to a key. Nested calls borrow the hold, so that they don't wait for their own caller. The last call to
+ * leave releases the lock.
  *
- * `reentrancy.ts` decides which hold a call borrows. Read `lendTo`, `takeTurn`, `leave` and `endNow`, which is the life of a hold.
+ * `reentrancy.ts` decides which hold a call borrows. To follow the life of a hold, read `lendTo`, `takeTurn`, `leave` and `endNow`.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {
@@ -16,7 +16,7 @@ import type { TimeLimit } from './time-limit.js';
 import { TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 import { Latch } from '../../utils/promises.js';
 
-/** A lock that a store has granted. Its first hold and all borrowers of that share it. */
+/** A lock that a store has granted. The hold that acquired the lock and all holds that borrow it share this object. */
 export interface Granted {
   readonly key: string;
   readonly lease: StrategyLease;
@@ -27,46 +27,49 @@ export interface Granted {
 
 /** What a hold needs to know of the transaction that relies on it. */
 export interface PendingCommit {
-  /** Whether its commit is under way. */
+  /** Whether the transaction's commit is under way. */
   readonly isEnding: boolean;
-  /** Resolves when it is known whether it was committed. */
+  /** Resolves once it is known whether the transaction was committed or rolled back. */
   decided(): Promise<void>;
-  /** Milliseconds since its last query, while its code may be waiting for a query that the library can't see. Else undefined. */
+  /**
+   * Milliseconds since the transaction's last query, for the warning about a stalled transaction. Defined only while the transaction's code
+   * could be waiting for a query that the library can't see.
+   */
   readonly stalledFor?: number | undefined;
-  /** For messages: what its ORM sends a query through to run in it. */
+  /** For messages: the name of the object through which this ORM sends a query into the transaction, such as `tx`. */
   readonly wording?: { readonly handle: string };
 }
 
 export interface HoldListener {
-  /** Called once. With a `failure`, the store did not confirm the release. */
+  /** Called once, when the hold has ended. `failure` is set if the store did not confirm the release. */
   ended(failure?: { readonly error: unknown }): void;
 }
 
 /**
- * The right of one call or transaction to one key: from the store, or borrowed from a hold further out.
+ * The right of one call or transaction to one key. The key was either acquired from the store, or borrowed from the hold of a caller.
  *
  *     held ──► left: its owner is done, borrowers still run ──► ended: released, or its turn is passed on
  */
 export class Hold implements TurnTaker {
-  /** The `limit` with which it shares its turn with other borrowers. Undefined if it needs the turn alone. */
+  /** For a borrower with the option `limit`: how many borrowers may run at the same time. Undefined if this hold must run alone. */
   sharing: number | undefined;
-  /** The `holdAtMost` of its owner, and of the calls that it borrows from. */
+  /** The `holdAtMost` limits that end this hold: that of its owner, and those of the calls that it borrows from. */
   timeLimits: readonly TimeLimit[];
-  /** The transaction that relies on it. */
+  /** The transaction that this hold protects. If that transaction's commit is under way, the release waits for the commit. */
   transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
-  /** Called if it is left before {@link use}. */
+  /** Called if the owner leaves before {@link markUsed}, as when the call could not get another of its keys. */
   ifUnused: (() => void) | undefined;
-  /** The queue in which its borrowers wait for their turns. */
+  /** The queue in which the nested calls that borrow this hold wait for their turns. */
   turns: TurnQueue | undefined;
-  /** The queue for exclusive calls that are nested in its shared borrowers. */
+  /** Borrowers with a `limit` run in parallel. If they make exclusive nested calls for this key, those calls take turns in this queue. */
   private upgrades: TurnQueue | undefined;
   /** The queue in which this hold waits for its own turn. */
   private queue: TurnQueue | undefined;
-  /** How this hold will wait in that queue. Set until it has asked for its turn. */
+  /** How long and with which signal this hold will wait for its turn. Cleared once {@link takeTurn} has begun. */
   private wish: TurnOptions | undefined;
   private borrowers: Set<Hold> | undefined;
-  /** The hold that the store has granted: itself, or the outermost lender. */
+  /** The hold that got the lock from the store: this hold itself, or its outermost lender. */
   readonly first: Hold;
   private isLeft = false;
   private isUsed = false;
@@ -91,13 +94,19 @@ export class Hold implements TurnTaker {
     return isLost(this.granted.lease) || this.timeLimits.some(isOverdue);
   }
 
-  /** Whether its lock is a transaction that its release ends. Not if it `isForeign`: then it has joined one that ends later. */
+  /**
+   * Whether the lock is a database transaction that ends when this hold is released, as with `typeormLock()`. False if the lock has joined
+   * an outer transaction (`isForeign`), which ends later.
+   */
   get ownsTransaction(): boolean {
     const { transaction } = this.granted.lease;
     return this.lender === undefined && transaction !== undefined && transaction.isForeign !== true;
   }
 
-  /** The signals of which one aborts when the lock is lost. Reading them lets a strategy notice an expired lease whose timer is late. */
+  /**
+   * One of these signals aborts when the lock is lost. Reading them also lets the strategy notice that its lease has expired, even if the
+   * strategy's timer is late.
+   */
   get signals(): readonly AbortSignal[] {
     const signals = [this.granted.lease.signal];
     for (const { signal } of this.timeLimits) signals.push(signal);
@@ -105,7 +114,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Refuses a nested call that wants a lower `limit` than the held one, such as exclusive inside shared. It would wait for itself.
+   * Throws if a nested call wants a lower `limit` than the lock is held with, such as an exclusive call inside a shared one. The nested
+   * call would wait for its own caller.
    *
    * @throws {LockConfigurationError}
    */
@@ -119,7 +129,10 @@ export class Hold implements TurnTaker {
     );
   }
 
-  /** Returns the hold of a borrower, until whose end the lock is kept. Without a wish, the borrower enters without a turn. */
+  /**
+   * Lends the key to a nested call or transaction, and returns the borrower's hold. The lock stays held until that hold ends. Without
+   * `turnOptions`, the borrower runs at once instead of waiting for a turn.
+   */
   lendTo(owner: TreeNode, limit: number | undefined, wish: TurnOptions | undefined): Hold {
     this.checkReentry(limit);
     if (this.isLost) for (const signal of this.signals) signal.throwIfAborted();
@@ -131,8 +144,8 @@ export class Hold implements TurnTaker {
       loan.sharing = this.sharing;
       return loan;
     }
-    // Under a `limit`, the store has granted one share. Calls nested in its holder have entered above, but those that borrow it from a
-    // transaction take turns. Under an exclusive lock, borrowers with a limit share a turn.
+    // If the lock is held with a `limit`, the store has granted only one permit. Calls nested in the holder have returned above, but calls
+    // that borrow the permit from a transaction must take turns. If the lock is exclusive, borrowers with a `limit` share a turn.
     loan.sharing = isShared ? undefined : limit;
     if (loan.sharing !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
     loan.queueAt(this.turns, wish);
@@ -162,13 +175,16 @@ export class Hold implements TurnTaker {
     return this.withBorrowers().flatMap((hold) => (hold.isLeft ? [] : [hold.owner]));
   }
 
-  /** Marks the lock as used, once its call has all its locks. Only then does `holdAtLeast` outlast the release. */
+  /** Called once the call has all its locks. `holdAtLeast` keeps a key blocked after the release only if the lock was marked as used. */
   use(): void {
     this.first.isUsed = true;
     this.ifUnused = undefined;
   }
 
-  /** Called when its owner is done. It ends now, with its last borrower, or after a commit that is under way. Never rejects. */
+  /**
+   * Called when the owner of the hold is done. The hold ends at once, unless it must wait for its last borrower or for a commit that is
+   * under way. Never rejects.
+   */
   leave(): Promise<void> {
     this.isLeft = true;
     this.ifUnused?.();
@@ -176,7 +192,10 @@ export class Hold implements TurnTaker {
     return this.transaction?.isEnding === true ? this.end() : (this.ending ??= this.endNow());
   }
 
-  /** Ends it without waiting for its borrowers. It waits for commits that are under way, so that the next holder reads their writes. */
+  /**
+   * Ends the hold even if borrowers are still running. Only commits that are under way are awaited, so that the next holder reads their
+   * writes.
+   */
   end(): Promise<void> {
     const commits: Promise<void>[] = [];
     for (const { transaction } of this.withBorrowers())
@@ -185,7 +204,7 @@ export class Hold implements TurnTaker {
       commits.length === 0 ? this.endNow() : Promise.all(commits).then(() => this.endNow()));
   }
 
-  /** Resolves when it has ended. */
+  /** Resolves when the hold has ended. */
   ended(): Promise<void> {
     return this.ending ?? (this.hasEnded ??= new Latch()).promise;
   }
@@ -216,7 +235,7 @@ export class Hold implements TurnTaker {
 
   private async giveBack(lender: Hold): Promise<void> {
     lender.borrowers?.delete(this);
-    // In a later step, because a long chain of un-awaited calls would overflow the stack.
+    // Each hold in a long chain of un-awaited calls ends its lender. Doing so in a later microtask avoids a stack overflow.
     if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
     this.tellEnd();
   }

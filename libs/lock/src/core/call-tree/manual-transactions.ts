@@ -1,21 +1,23 @@
 /**
- * Locks in a transaction that the application begins by hand, for example in an interceptor. No callback shows which code is inside
- * it. So it only becomes known that a locked call belongs to it when that call sends a query there.
+ * Keeps locks until the end of a **manual transaction**: one that the application begins without a callback, as with
+ * `queryRunner.startTransaction()` in an interceptor. No callback shows which code is inside such a transaction. So the library only learns
+ * that a locked call belongs to the transaction when the call sends a query through it.
  *
  *     begin ── a call takes a key ── the call uses the transaction ── the key is kept until its end
  *                                 └─ the call ends without that ───── the key is released
  *
- * The next call for a kept key must not wait for its own transaction. So the begin leaves a **mark** in the async context of its
- * caller, and calls under that mark take turns at the same hold. Without the mark, no key is kept.
+ * The next call for a kept key must not wait for its own transaction. So beginning the transaction adds a {@link ManualTransactionNode} to
+ * the caller's async context, and the calls under that node take turns at one hold. Without the node, no key is kept.
  *
- * Only TypeORM's `startTransaction()` leaves a mark. It is **sure** if the runner was connected before, or if `save()` begins it, because an `await` has
- * then come before the begin. Otherwise it may also reach the callers of that code, which may be no part of the transaction (see `enterFrame`). Then
- * it is only a hint:
+ * Only TypeORM's `startTransaction()` adds the node. The node is **certain** if the query runner was connected before, or if `save()`
+ * begins the transaction, because an `await` has then come before the begin. Otherwise the node may also leak to callers that are no part
+ * of the transaction (see `enterFrame`). An uncertain node is only a hint:
  *
- * - A call inside another transaction doesn't borrow through it.
- * - A borrower that has not used the transaction can't join it. Its data layer refuses the queries that would miss its writes.
+ * - A call inside another transaction doesn't borrow a key through the node.
+ * - A borrower that has not used the transaction can't join it. The data layer rejects the borrower's queries that would miss the
+ *   transaction's writes.
  *
- * Read `enterManual` first, then `share` in `reentrancy.ts`, and then `ManualTransactionNode.keep`.
+ * Read `enterManualTransaction` first, then `acquireThroughManualNode` in `reentrancy.ts`, and then `ManualTransactionNode.keep`.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { processGlobal } from '../../utils/process-global.js';
@@ -24,25 +26,28 @@ import type { Hold } from './hold.js';
 import type { TransactionScope } from './transaction-scope.js';
 import { TurnQueue } from './turn-queue.js';
 
-/** A key that calls under one mark have wanted. */
+/** The state of one key that calls under a {@link ManualTransactionNode} have requested. */
 export interface SharedKey {
-  /** One call at a time asks for it, and the others use its answer. */
+  /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow that call's hold. */
   readonly asking: TurnQueue;
-  /** It ends with its last borrower: a call, or the transaction. */
+  /** The hold that the calls share. It ends when its last borrower leaves, which is either a call or the transaction. */
   hold: Hold | undefined;
-  /** Set once the transaction keeps it. Resolves when the transaction is ready for queries under it. */
+  /** Set once the transaction keeps the key until its end. Resolves when the transaction is ready for queries that rely on the lock. */
   keeping: Promise<void> | undefined;
 }
 
-/** The marks that have keys, by their transactions. A call that gets such a transaction as an argument may lack the mark. */
+/**
+ * Finds the node of a manual transaction that has keys. A call that gets the transaction's query runner as an argument may not have the
+ * node in its own async context.
+ */
 const marksWithKeys = processGlobal('marks', () => new WeakMap<TransactionScope, ManualTransactionNode>());
 
-/** The holds that manual transactions keep now. */
+/** The holds that open manual transactions are keeping until their end. */
 const keptHolds = processGlobal('kept-by-hand', () => new Set<Hold>());
 
 export class ManualTransactionNode implements TreeNode {
   readonly kind = 'mark';
-  /** True until the code that made it has paused. */
+  /** True until the next microtask after the node was created, so only during the synchronous code that began the transaction. */
   isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
 
@@ -53,7 +58,7 @@ export class ManualTransactionNode implements TreeNode {
     readonly isCertain: boolean,
   ) {}
 
-  /** A mark lasts while the COMMIT is under way, because borrowers can't see the transaction's writes until then. */
+  /** The node lasts while the COMMIT is under way, because borrowers can't see the transaction's writes until the COMMIT is done. */
   get isOver(): boolean {
     return !this.transaction.isOpen && !this.transaction.isEnding;
   }
@@ -66,15 +71,15 @@ export class ManualTransactionNode implements TreeNode {
     return shared;
   }
 
-  /** The entry whose hold a call has borrowed, at first or second hand. */
+  /** The shared key from which this hold was borrowed, directly or through other borrowers. Undefined if the hold came from elsewhere. */
   lenderOf({ granted }: Hold): SharedKey | undefined {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
     return shared?.hold?.granted === granted ? shared : undefined;
   }
 
   /**
-   * Makes the transaction keep the hold that a call has borrowed, because that call uses it. Resolves when its query may run.
-   * Undefined if the hold is not one of this mark.
+   * Called when a locked call sends a query through this transaction. Makes the transaction keep the call's key until the transaction ends.
+   * Resolves when the query may run. Returns undefined if the call has not borrowed its hold from this node.
    */
   keep(call: CallNode, loan: Hold, failsWithIt: boolean): Promise<void> | undefined {
     const { transaction } = this;
@@ -92,7 +97,7 @@ export class ManualTransactionNode implements TreeNode {
     return (shared.keeping = Promise.resolve(transaction.noteNewLock(call.label, key)));
   }
 
-  /** The transaction has come to keep a hold for a call inside it. Later calls under the mark must borrow that one. */
+  /** Called when the transaction has begun to keep a hold for a call inside it. Later calls under this node must borrow that same hold. */
   lend(hold: Hold): void {
     const shared = this.sharedKey(hold.granted.strategy, hold.granted.key);
     if (!this.isCertain && shared.keeping === undefined) return;
@@ -122,20 +127,23 @@ export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
   return [...keptHolds].some(({ granted }) => granted.strategy === strategy && granted.key === key);
 }
 
-/** Marks the rest of the running code, and what it starts, as that of a transaction which it is beginning by hand. */
+/**
+ * Called when the running code begins a manual transaction. Adds the transaction's node to the async context of the rest of that code, and
+ * of everything that the code starts.
+ */
 export function enterManual(transaction: TransactionScope, source: object, isSure: boolean): void {
   const outer = activeFrame();
   const mark = new ManualTransactionNode(transaction, source, isSure);
   queueMicrotask(() => (mark.isFresh = false));
-  // A loop that begins thousands of transactions at once would chain their marks.
+  // A synchronous loop that begins thousands of transactions would nest each node in the one before. So a new node replaces its sibling.
   const isSibling =
     outer !== undefined && isManualNode(outer.node) && outer.node.isFresh && outer.node.source === source;
   enterFrame({ outer: isSibling ? outer.outer : outer, node: mark });
 }
 
 /**
- * The marks that count at a frame: per data source, the innermost open one. Transactions that are begun side by side inherit each
- * other's marks, and must not share keys.
+ * The manual transactions that code at a frame belongs to: for each data source, the innermost open one. Transactions that are begun side
+ * by side, as in `Promise.all`, inherit each other's nodes, but must not share keys.
  */
 export function manualNodesAround(frame: Frame | undefined): readonly ManualTransactionNode[] {
   const marks: ManualTransactionNode[] = [];

@@ -1,14 +1,15 @@
 /**
- * `holdAtLeast` among the calls of one transaction. The transaction keeps their lock, so the store sees only the first call. Without this
- * file, three calls with `holdAtLeast` and `'skip'` in one order would send three mails.
+ * Enforces `holdAtLeast` among the calls inside one transaction. The transaction keeps the lock after the first call, so the store never
+ * sees the later calls. Without this file, three calls of a mail method with `holdAtLeast` and `whenBusy: 'skip'` in one transaction would
+ * send three mails.
  */
 import { processGlobal } from '../../utils/process-global.js';
 import type { Granted } from './hold.js';
 
-/** Per kept lock: when the `holdAtLeast` of its last calls ends, by `performance.now()`. */
+/** For each lock that a transaction keeps: when the `holdAtLeast` of each recent call ends, by `performance.now()`. */
 const ends = processGlobal('throttles', () => new WeakMap<Granted, readonly { readonly at: number }[]>());
 
-/** Returns a function that takes it back. */
+/** Blocks the lock for later calls in the transaction for `holdAtLeast` milliseconds. Returns a function that undoes this. */
 export function startThrottle(granted: Granted, holdAtLeast: number): () => void {
   const now = performance.now();
   const end = { at: now + holdAtLeast };
@@ -22,7 +23,10 @@ export function startThrottle(granted: Granted, holdAtLeast: number): () => void
     );
 }
 
-/** Whether a call would wait in vain outside the transaction. One that would get the key in time may have it at once. */
+/**
+ * Whether the `holdAtLeast` of earlier calls outlasts this call's `waitTime`, so that the call would time out if there were no transaction.
+ * A call that would get the key within its `waitTime` may have the key at once.
+ */
 export function isThrottled(granted: Granted, waitTime: number, limit = 1): boolean {
   const lasting = ends.get(granted)?.filter(({ at }) => at > performance.now() + waitTime);
   return lasting !== undefined && lasting.length >= limit;

@@ -9,15 +9,16 @@
  *
  * For each key, {@link acquireNested} walks from the call outwards, frame by frame.
  *
- * 1. `addItem` meets the transaction first. The transaction borrows `cart:7` from `checkout`, and **lends** it on to `addItem`. The
- *    store is not asked.
- * 2. The first `reserve` meets the transaction too, but no caller has `stock:42`. So the store grants it. The transaction **keeps**
- *    that hold until its end, because the next holder must read what `reserve` has written.
+ * 1. `addItem` meets the transaction first. The transaction borrows `cart:7` from `checkout`, and **lends** the key on to `addItem`. No
+ *    request goes to the store.
+ * 2. The first `reserve` meets the transaction too, but no caller has `stock:42`. So the store grants that key. The transaction **keeps**
+ *    the hold until the transaction ends, because the next holder must read what `reserve` has written.
  * 3. The second `reserve` borrows the kept hold. It waits for its **turn**, which comes when the first `reserve` is done.
  * 4. The transaction commits. That releases `stock:42`, and leaves `cart:7` to `checkout`.
  *
- * A manual transaction, begun by `startTransaction()`, has no callback and so no frame. Its **mark** stands in the frames instead, and
- * the calls under the mark **share** one hold per key. A lock of `typeormLock()` lives in the transaction, so the database keeps it.
+ * A manual transaction, begun by `startTransaction()`, has no callback and so no frame. A `ManualTransactionNode` stands in the frames
+ * instead, and the calls under that node **share** one hold per key. A lock of `typeormLock()` lives in the transaction, so the database
+ * keeps it.
  */
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { processGlobal } from '../../utils/process-global.js';
@@ -34,9 +35,9 @@ import { isThrottled, startThrottle } from './minimum-holds.js';
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 
-/** A call, as the calls inside it see it. */
+/** A locked call from which nested calls can borrow keys. */
 export interface Lender extends CallNode {
-  /** Its hold of a key, if a nested call may borrow that now. */
+  /** The call's hold on a key. Undefined if the call doesn't have the key, or can no longer lend it. */
   lendable(strategy: LockStrategy, key: string): Hold | undefined;
 }
 
@@ -49,16 +50,16 @@ export interface NestedKeyRequest {
   readonly turn: TurnOptions;
   /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
-  /** The frame of its caller. */
+  /** The frame of the code that made the call. */
   readonly frame: Frame | undefined;
-  /** Set once a transaction around the call asks for it. */
+  /** Set once a transaction around the call has taken over the request, in order to keep the key. */
   readonly askedBy?: TransactionScope;
-  /** Gets the result of the release, if a transaction keeps the lock beyond the call. */
+  /** Is told whether the release failed, if a transaction keeps the lock after the call has ended. */
   readonly releaseListener: HoldListener;
   askStore(): Promise<Granted>;
 }
 
-/** The hold of the innermost call that has a key. */
+/** The hold of the innermost locked call around a frame that can lend the key. Undefined if no caller holds the key. */
 export function lenderOf(
   innermost: Frame | undefined,
   strategy: LockStrategy,
@@ -80,9 +81,11 @@ function isLender(node: TreeNode): node is Lender {
 }
 
 /**
- * Gets a key from the nearest call that has it, or else from the store. The hold may still need its turn. An open transaction
- * on the way keeps the key until its end, because the next holder must read what was written. A new lock with `limit` or `shared`
- * is kept only by a transaction that a locked call began.
+ * Borrows a key from the nearest caller that holds it, or else acquires the key from the store. The returned hold may still have to wait
+ * for its turn.
+ *
+ * If the call is inside an open transaction, the transaction keeps the key until it ends, because the next holder must read what was
+ * written. A new lock with `limit` or `shared` is kept only by a transaction that a locked call began.
  */
 export async function acquireNested(
   innermost: Frame | undefined,
@@ -98,31 +101,32 @@ export async function acquireNested(
     if (isManualNode(node) && shares(node, wish))
       return share(node, wish, owner, (shared) => acquireForManualNode(shared, outer, wish, owner));
   }
-  // With `limit` or `shared` too, each call that comes here gets its own lease, signal and fencing token.
+  // Nothing around the call has the key, so the call gets its own lease, signal and fencing token, even with `limit` or `shared`.
   return new Hold(await wish.askStore(), owner);
 }
 
-/** `holdAtLeast` counts for a key that a transaction lends, but not for one that a caller holds. */
+/** Lends a hold to a nested call. The call's `holdAtLeast` applies if a transaction keeps the key, but not if a caller holds the key. */
 function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }: NestedKeyRequest): Hold {
   if (turn.isLent) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
   const { granted } = lender;
   if (isThrottled(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
   const loan = lender.lendTo(owner, limit, turn);
-  // At once, because a parallel call may come next. A call that misses another of its keys never runs, and takes it back.
+  // The minimum hold starts at once, because a parallel call may come next. If this call can't get another of its keys, it never runs, and
+  // `onUnused` cancels the minimum hold.
   if (holdAtLeast > 0 && limit !== Infinity) loan.ifUnused = startThrottle(granted, holdAtLeast);
   return loan;
 }
 
-/** Whether a transaction keeps the wanted lock until its end. */
+/** Whether the transaction must keep the requested lock until the transaction ends. */
 function keeps(transaction: TransactionScope, wish: NestedKeyRequest): boolean {
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(wish.strategy)?.get(wish.turn.key)?.hold !== undefined) return true;
-  // These calls borrow the key without an exclusive turn, so there is no turn to keep.
+  // A caller holds the key, and this call is an `acquire()` or has a `limit`. It takes no exclusive turn, so there is no turn to keep.
   if (wish.turn.isLent && (wish.call.isReleasedByCaller || wish.limit !== undefined)) return false;
   return wish.limit === undefined || transaction.begunBy === 'lock';
 }
 
-/** Gets a key for a call inside a transaction. The transaction takes it once, and lends it to each such call. */
+/** Gets a key for a call inside a transaction. The transaction acquires the key once, and lends it to each call that requests it. */
 async function keep(frame: ScopeFrame, wish: NestedKeyRequest, owner: TreeNode): Promise<Hold> {
   const { transaction } = frame;
   const { call, turn, strategy } = wish;
@@ -131,7 +135,8 @@ async function keep(frame: ScopeFrame, wish: NestedKeyRequest, owner: TreeNode):
   if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
   const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  // A lock of `typeormLock()` ends with the rollback of a nested transaction around its call. So each such call asks the store itself.
+  // A lock of `typeormLock()` ends when a savepoint around its call is rolled back. So calls can't share such a lock, and each call sends
+  // its own request to the store.
   const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
   if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
   try {
@@ -142,7 +147,7 @@ async function keep(frame: ScopeFrame, wish: NestedKeyRequest, owner: TreeNode):
   }
 }
 
-/** Gets the key for a transaction that doesn't have it yet, and lends it to the owner. */
+/** Acquires a key that the transaction doesn't have yet, makes the transaction keep it, and lends it to `owner`. */
 async function takeFor(
   frame: ScopeFrame,
   kept: KeptLock,
@@ -155,7 +160,8 @@ async function takeFor(
   try {
     if (inDatabase === undefined) await hold.takeTurn();
     const hadOtherHolder = !wish.turn.isLent || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
-    // A test double has no holder on another connection, and the test may have one transaction for all its calls.
+    // `noteNewLock` guards against rows that another holder has changed. A test double has no holder on another connection, and the test
+    // may run all its calls in one transaction.
     if (transaction.isOpen && hadOtherHolder && !kept.isKnown && wish.strategy.isOfTest !== true)
       await transaction.noteNewLock(wish.turn.label, wish.turn.key);
     kept.isKnown = true;
@@ -163,7 +169,7 @@ async function takeFor(
     await hold.leave();
     throw error;
   }
-  // The database itself keeps a lock that lives in a transaction.
+  // If the lock lives in the transaction, as with `typeormLock()`, the database keeps it until the end, so no hold must be kept here.
   if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, wish.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
@@ -173,12 +179,15 @@ async function takeFor(
   const mark =
     manualNodeOf(transaction) ??
     manualNodesAround(wish.frame).find((each) => each.transaction === transaction);
-  // A caller that has lent the key still runs with it.
+  // A key that was borrowed from a caller is not offered to other calls under the manual transaction, because that caller still uses it.
   if (!wish.turn.isLent) mark?.lend(hold);
   return lend(hold, owner, wish);
 }
 
-/** Whether a manual transaction keeps the wanted lock, or may come to. A lock that is a transaction has a connection of its own. */
+/**
+ * Whether a call under a manual transaction must use the hold that all calls there share, because the transaction keeps the key or may keep
+ * it later. Never for a lock that is itself a transaction, because such a lock has its own connection.
+ */
 function shares(
   mark: ManualTransactionNode,
   { frame, askedBy, limit, strategy, turn }: NestedKeyRequest,
@@ -190,7 +199,10 @@ function shares(
   return isKept && (askedBy === undefined || (mark.isCertain && askedBy !== mark.transaction));
 }
 
-/** Lends the hold that the calls under a mark share. If they have none, `take` gets the key, while no other of them asks for it. */
+/**
+ * Lends the hold that the calls under a manual transaction share. If there is no such hold yet, `take` acquires the key, while other calls
+ * for the same key wait.
+ */
 async function share(
   mark: ManualTransactionNode,
   wish: NestedKeyRequest,
@@ -211,7 +223,7 @@ async function share(
   }
 }
 
-/** Gets the key for the calls under a mark, and lends it to the owner. */
+/** Acquires a key from outside a manual transaction, stores the hold for all calls under that transaction, and lends it to `owner`. */
 async function acquireForManualNode(
   shared: SharedKey,
   outer: Frame | undefined,
@@ -230,8 +242,8 @@ async function acquireForManualNode(
 }
 
 /**
- * Gets a key for a transaction, from the frames around that transaction. A manual transaction shares the key with the calls under its
- * mark. It does so even if the asking call runs outside of the mark, such as a call that was passed the query runner.
+ * Gets a key for a transaction from the frames around that transaction, or from the store. A manual transaction shares the key with the
+ * calls under its node, even if the requesting call is not under that node, such as a call that was passed the query runner.
  */
 function obtainFor(
   { transaction, outer }: ScopeFrame,
@@ -243,15 +255,15 @@ function obtainFor(
   return mark === undefined ? take() : share(mark, wish, owner, take);
 }
 
-/** A key that calls inside one transaction have wanted. */
+/** The state of one key that calls inside one transaction have requested. */
 interface KeptLock {
-  /** One call at a time asks for it, and the others use its answer. */
+  /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow the transaction's hold. */
   readonly asking: TurnQueue;
-  /** The calls run with it one at a time. */
+  /** Lets the transaction's calls for this key run one at a time. */
   readonly turns: TurnQueue;
-  /** Undefined until it is granted, and if the lock lives in the transaction. */
+  /** Undefined until the key is granted. Stays undefined if the database itself keeps the lock, as with `typeormLock()`. */
   hold: Hold | undefined;
-  /** Whether a call has got the key in this transaction already. Later ones skip `noteNewLock`. */
+  /** Whether a call in this transaction has already got the key. Later calls skip `noteNewLock`. */
   isKnown: boolean;
 }
 
@@ -260,7 +272,7 @@ const keptLocks = processGlobal(
   () => new WeakMap<TransactionScope, Map<LockStrategy, Map<string, KeptLock>>>(),
 );
 
-/** Whether a transaction keeps a key until its end, or a call has asked for it on the transaction's behalf. */
+/** Whether a transaction keeps a key until its end, or a call inside the transaction has requested the key for it. */
 export function isKeptBy(transaction: TransactionScope, strategy: LockStrategy, key: string): boolean {
   if (keptLocks.get(transaction)?.get(strategy)?.has(key) === true) return true;
   return manualNodeOf(transaction)?.sharedKey(strategy, key).keeping !== undefined;

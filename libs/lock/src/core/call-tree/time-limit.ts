@@ -1,10 +1,10 @@
-/** Ends a lease after `holdAtMost`. */
+/** The timer for `holdAtMost`. When the time is over, it aborts its signal and calls `onEnd`, which ends the lock. */
 export class TimeLimit {
   private readonly controller = new AbortController();
   private timer: NodeJS.Timeout | undefined;
   private endsAt = Infinity;
 
-  /** @param makeReason - called when the time is over, because an error is expensive and most calls end sooner */
+  /** @param makeReason - creates the error only when the time is over, because errors are expensive and most calls end sooner */
   constructor(
     private readonly holdAtMost: number,
     private readonly makeReason: () => Error,
@@ -19,7 +19,7 @@ export class TimeLimit {
     return Math.max(0, this.endsAt - performance.now());
   }
 
-  /** Does nothing the second time. */
+  /** Starts the timer, unless it was started before. */
   start(): void {
     if (this.timer === undefined) this.endIn(this.holdAtMost);
   }

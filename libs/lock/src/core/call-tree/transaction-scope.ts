@@ -1,4 +1,7 @@
-/** All that the tree of calls knows of transactions. Read `TransactionScope` first. `Transaction` in `transactions/` implements it. */
+/**
+ * The interfaces through which the call tree sees database transactions. Read `TransactionScope` first. `Transaction` in `transactions/`
+ * implements it.
+ */
 import { currentFrame, type CallNode, type Frame, type TreeNode } from './frames.js';
 import type { Hold, PendingCommit } from './hold.js';
 
@@ -7,57 +10,72 @@ import type { Hold, PendingCommit } from './hold.js';
  *
  *     open ──► ending: its commit is under way ──► committed, or rolled back
  *
- * An exclusive lock that a call takes inside it lasts until then, because the next holder must read what was written.
+ * An exclusive lock that a call takes inside the transaction lasts until the transaction ends, because the next holder must read what was
+ * written.
  */
 export interface TransactionScope extends PendingCommit {
-  /** A locked call with `transaction: true` or `typeormLock()`, or the application's own code. */
+  /** Who began the transaction: a locked call with `transaction: true` or `typeormLock()`, or the application's own code. */
   readonly begunBy: 'lock' | 'application';
-  /** By `performance.now()`. */
+  /** When the transaction began, by `performance.now()`. */
   readonly begunAt: number;
   readonly isOpen: boolean;
-  /** Whether a call has wanted a lock in it. */
+  /** Whether any call inside the transaction has requested a lock. */
   readonly hasLocks: boolean;
-  /** Whether all code gets its connection, as in a test that is rolled back at its end. */
+  /** Whether this is a test's transaction, which all code shares and which is rolled back when the test ends. */
   readonly isOfTest: boolean;
   readonly hasEnded: boolean;
   end(isCommitted: boolean): Promise<void>;
-  /** Whether one of these values leads to it. Undefined if the library itself takes the queries of its code there. */
+  /**
+   * Whether one of the values, such as a call's arguments, is a handle of this transaction. Undefined if no handle is needed, because the
+   * library itself routes queries into the transaction.
+   */
   isAmong(values: readonly unknown[]): boolean | undefined;
-  /** Tells it that a call inside it wants a lock. */
+  /** Called when a call inside the transaction is about to request a lock. */
   expectLock(call: CallNode, key: string): void;
-  /** Tells it that a call inside it asks the store for a lock, while it keeps its connection. */
+  /** Called when a call inside the transaction begins to wait at the store, while the transaction occupies a pooled connection. */
   noteWait(): void;
-  /** Cause and remedy for the error of a call that has waited since `time`, if transactions that wait for locks may have filled the pool. */
+  /**
+   * Advice for the error of a call that has waited since `time`, if transactions that wait for locks may have exhausted the connection pool
+   * meanwhile. Otherwise undefined.
+   */
   adviceSince(time: number): string | undefined;
-  /** Tells it that a call inside it has got a lock that another call may have held since its begin. What it has read may be old. */
+  /**
+   * Called when a call inside the transaction has got a lock that another call may have held since the transaction began. Rows that the
+   * transaction has already read may then be outdated.
+   */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
-  /** Takes a hold over, and releases it as {@link onEnd} says. With `failsWithIt`, a loss of the lock makes it {@link fail}. */
+  /**
+   * Takes over a hold, and releases it when the transaction ends (see {@link onEnd}). With `failsWithIt`, losing the lock makes the
+   * transaction {@link fail}.
+   */
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
-  /** Fails it when one of the signals aborts, until the returned function is called. */
+  /** Makes the transaction fail if one of the signals aborts. The returned function stops watching the signals. */
   dependOn(signals: () => readonly AbortSignal[]): () => void;
-  /** Runs after its commit or rollback. With TypeORM on PostgreSQL, MySQL and MariaDB, it runs before the ROLLBACK is sent. */
+  /** Runs `cleanUp` after the commit or rollback. With TypeORM on PostgreSQL, MySQL and MariaDB, it runs before the ROLLBACK is sent. */
   onEnd(cleanUp: () => void): void;
-  /** Makes its commit wait for the nested calls that the running code is inside. */
+  /** Makes the transaction's commit wait until the nested locked calls around the running code have ended. */
   waitForRunningCalls(): void;
   /**
-   * Rolls it back now, though its work still runs. Does nothing once its commit is under way. The transaction of an ORM without a data
-   * layer only counts as undone, because the library can't roll it back.
+   * Rolls the transaction back at once, although its code is still running. Does nothing once the commit is under way. If the ORM has no
+   * data layer, the library can't roll back, so the transaction only counts as rolled back.
    */
   fail(cause: Error): void;
-  /** Resolves after its end, to what became of the writes that a call makes in one of its nodes. */
+  /** Resolves after the transaction has ended, to whether the writes that `call` made in `node`, such as a savepoint, were stored. */
   outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
 }
 
-/** With a `doubt`, the transaction was committed, but the writes may have been undone. Its text says why. */
+/**
+ * What became of a call's writes. With `doubt`, the transaction was committed, but these writes may have been undone. The text says why.
+ */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
 /**
- * The place of code in a transaction. Each savepoint of a nested call or `transaction()` has its own frame. One begun by hand
- * has no frame around the application's code.
+ * The frame of code that runs inside a transaction. Each savepoint of a nested call or a nested `transaction()` has its own frame. A manual
+ * transaction or savepoint has no callback, and so no frame around the application's code.
  */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
-  /** Whether the code around this frame is outside the transaction. */
+  /** True for the outermost frame of the transaction: the code around this frame is outside the transaction. */
   readonly isEntry: boolean;
 }
 
@@ -65,7 +83,7 @@ export function isScopeFrame(frame: Frame): frame is ScopeFrame {
   return frame.node.kind === 'transaction';
 }
 
-/** The innermost transaction from a frame outwards that is not over. */
+/** The frame of the innermost transaction around `innermost`. Transactions that are over are skipped. */
 export function scopeAround(innermost = currentFrame()): ScopeFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (isScopeFrame(frame) && !frame.node.isOver) return frame;

@@ -1,6 +1,7 @@
 /**
- * Lets nested calls with their caller's key run one at a time, in the order in which they were started. They all borrow one lock, so the
- * store can't keep them apart. Only calls with `limit`, `shared` or `LockService.acquire()` can run in parallel.
+ * Makes parallel nested calls for their caller's key, as in `Promise.all([this.add(1), this.add(2)])`, run one at a time, in the order in
+ * which they were started. They all borrow one lock, so the store can't keep them apart. Only calls with `limit`, `shared` or
+ * `LockService.acquire()` can run in parallel.
  */
 import { FifoMutex } from '../../utils/fifo-mutex.js';
 import { LockBusyError, LockConfigurationError } from '../../contracts/lock-error.js';
@@ -13,21 +14,24 @@ export interface TurnOptions {
   readonly strategy: string;
   readonly label: string;
   readonly waitTime: number;
-  /** Whether a caller holds the key. The call is never busy then. It fails in a deadlock, or after 30 s or its `waitTime` without progress. */
+  /**
+   * Whether an outer locked call holds the key. The nested call then never gets a `LockBusyError`. It fails only in a deadlock, or if the
+   * call before it makes no progress for 30 s, or for `waitTime` if that is longer.
+   */
   readonly isLent: boolean;
   readonly signal: AbortSignal | undefined;
 }
 
 export interface TurnTaker {
-  /** The most calls that may have the turn together, itself included. Undefined means that it is exclusive. */
+  /** How many calls may have the turn at the same time, this call included. Undefined if the call needs the turn alone. */
   readonly sharing: number | undefined;
-  /** The nodes that keep the turn from ending. */
+  /** The calls and transactions that must end before this turn ends. */
   users(): readonly TreeNode[];
 }
 
-/** The calls of one tree that want a key which the tree has already: one at a time, in order, without asking the store. */
+/** A queue in memory for the nested calls that borrow one key. They get their turns in order, without a request to the store. */
 export class TurnQueue {
-  /** Number of calls that have the turn or will want it. */
+  /** The number of calls that have the turn, wait for it, or are about to wait for it. */
   wanted = 0;
   private readonly mutex = new FifoMutex();
   private readonly takers = new Set<TurnTaker>();
@@ -41,7 +45,9 @@ export class TurnQueue {
   }
 
   /**
-   * @param losses - the signals of the lock, read only if the call has to wait
+   * Waits until it is the taker's turn.
+   *
+   * @param losses - returns the signals that abort when the lock is lost. Called only if the taker has to wait.
    * @throws {LockConfigurationError} the turn will never come.
    */
   async enter(taker: TurnTaker, wish: TurnOptions, losses: () => readonly AbortSignal[]): Promise<void> {
@@ -62,7 +68,8 @@ export class TurnQueue {
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
     const forget = noteWait(currentFrame(), wait);
     const check = (): void => {
-      // The running call makes progress whenever it starts a query or a locked method. Without progress, it may be awaiting this call.
+      // The call that has the turn makes progress whenever it starts a query or a locked method. If it makes none, it may be awaiting the
+      // very call that waits here.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
       if (standstill > Math.max(MAX_STANDSTILL_MS, wish.waitTime)) stuck.abort(stoodStill(wish, standstill));
       else if (standstill >= MIN_CYCLE_MS && isInCycle(wait)) stuck.abort(deadlock(wish));
@@ -80,7 +87,9 @@ export class TurnQueue {
   }
 }
 
-/** A cycle counts after this standstill, because one through an un-awaited call ends by itself. */
+/**
+ * A cycle of waits counts as a deadlock only after this time without progress, because a cycle through an un-awaited call ends by itself.
+ */
 const MIN_CYCLE_MS = 1_000;
 
 export function busyInTransaction({ key, strategy }: TurnOptions, waited: number): LockBusyError {

@@ -1,16 +1,20 @@
+/** Tracks which nested calls wait for each other, in order to detect deadlocks and stalls inside one call tree. */
 import { nodesOf, type Frame, type TreeNode, type Wait } from './frames.js';
 
-/** A wait inside one tree fails after this time without any progress of the work that it waits for. */
+/** A wait for another call in the same call tree fails if that other call makes no progress for this long. */
 export const MAX_STANDSTILL_MS = 30_000;
 
-/** Notes a wait at all nodes around it, until the returned function is called. */
+/** Registers a wait at all calls and transactions around a frame. The returned function removes the wait again. */
 export function noteWait(frame: Frame | undefined, wait: Wait): () => void {
   const nodes = nodesOf(frame);
   for (const node of nodes) (node.waits ??= new Set()).add(wait);
   return () => nodes.forEach(({ waits }) => waits?.delete(wait));
 }
 
-/** Whether the blockers of a wait are waiting for it in turn. It assumes that each node awaits the code inside it. */
+/**
+ * Whether a wait is in a deadlock: its blockers are, directly or indirectly, waiting for the waiting code. Assumes that each call or
+ * transaction awaits all code inside it.
+ */
 export function isInCycle(wait: Wait): boolean {
   const reached = new Set(wait.blockers());
   for (const { waits = [] } of reached) {
@@ -22,7 +26,11 @@ export function isInCycle(wait: Wait): boolean {
   return false;
 }
 
-/** Notes that the code inside these nodes makes progress. `steps`: 1 when a step begins, -1 when it ends. Returns the time. */
+/**
+ * Records that the code inside these nodes has made progress, and returns the current time.
+ *
+ * @param steps - 1 when a step such as a query begins, and -1 when it ends
+ */
 export function noteProgress(nodes: readonly TreeNode[], steps = 0): number {
   const now = performance.now();
   for (const node of nodes) {
@@ -32,7 +40,7 @@ export function noteProgress(nodes: readonly TreeNode[], steps = 0): number {
   return now;
 }
 
-/** Milliseconds for which the blockers of a wait have made no progress, counted from `since` at most. */
+/** Milliseconds for which none of a wait's blockers has made progress. Time before `since` doesn't count. */
 export function standstillOf(wait: Wait, since: number): number {
   const now = performance.now();
   const times = wait

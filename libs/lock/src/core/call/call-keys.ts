@@ -1,3 +1,4 @@
+/** Validates, normalizes and sorts the keys of a call. All calls take their keys in the same order, which prevents deadlocks. */
 import type { LockOptions } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
 import { checkKey, resourceOf } from '../../contracts/keys/lock-key.js';
@@ -9,20 +10,20 @@ import type { RowStrategy } from '../../contracts/internal/strategy-capabilities
 
 /** A key that a call takes. */
 export interface CallKey {
-  /** What the store sees. */
+  /** The normalized key, which is sent to the store. */
   readonly key: string;
-  /** What the caller, its lease and its events see. */
+  /** The key as the application wrote it. The caller, the lease and the events show this spelling. */
   readonly typed: string;
 }
 
-/** Keys are taken one after another, so many more would outlast any `waitTime`. */
+/** A call acquires its keys one after another, so a call with many more keys would outlast any `waitTime`. */
 const MAX_KEYS_PER_CALL = 10_000;
 
-/** A call looks at all calls around it, so the time of a recursion grows with the square of its depth. */
+/** Each call inspects all calls around it, so the time of a recursion grows with the square of its depth. */
 const MAX_NESTED_CALLS = 5_000;
 
 /**
- * The keys as the caller spelled them, sorted, each once.
+ * Validates a call's keys, and returns them as the caller spelled them, sorted and without duplicates.
  *
  * @throws {LockKeyError} a key can't be locked, or there are too many.
  * @throws {LockConfigurationError} there is no key, or the call is nested too deeply.
@@ -40,7 +41,7 @@ export function typedKeys({ keys, label }: CallSpec): readonly string[] {
   );
 }
 
-/** Each is a savepoint, and the time and memory for those grow with the square of their number. */
+/** Each nested transactional call is a savepoint, and time and memory grow with the square of the number of nested savepoints. */
 const MAX_NESTED_TRANSACTIONAL = 1_000;
 
 function checkNesting(label: string): void {
@@ -60,9 +61,10 @@ function checkNesting(label: string): void {
 }
 
 /**
- * The keys to take, in the order of what the store sees, each once.
+ * Normalizes a call's keys, and returns them without duplicates, sorted by the spelling that the store sees.
  *
- * @param namesRow - whether the strategy itself finds one row for all spellings of a key
+ * @param namesRow - whether the strategy locks a table row for a key. Such a key stays as written, because all its spellings find the same
+ *   row.
  */
 export function keysToTake(
   options: LockOptions,
@@ -78,12 +80,16 @@ export function keysToTake(
   return [...distinct.values()].sort((one, other) => (one.key < other.key ? -1 : 1));
 }
 
-/** Whether the strategy locks a row of the application for the key. Then `stock:7` and `stock:07` may be the same lock. */
+/** Whether the strategy locks one of the application's table rows for this key. Then `stock:7` and `stock:07` may be the same lock. */
 export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy, key: string): boolean {
   return locksInTransaction === true && resources.includes(resourceOf(key));
 }
 
-/** @throws {LockConfigurationError} a call with `holdAtLeast` would run once per spelling of its row's value. */
+/**
+ * Checks a call with `holdAtLeast` whose key names a table row.
+ *
+ * @throws {LockConfigurationError} the row is found by a text column, so the call would run once for `'Ann'` and again for `'ann'`.
+ */
 export function checkRowHold(label: string, strategy: RowStrategy, key: string): void {
   const column = strategy.textColumnOf?.(resourceOf(key));
   if (column === undefined) return;

@@ -1,66 +1,67 @@
+/** The plain data that describes a call before it has its locks. The executor and the features share these types. */
 import type { LockOptions } from '../../contracts/options/lock-options.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 
-/** One call that wants locks: of a locked method, or of `LockService`. */
+/** Describes one call that wants locks, as a decorator or `LockService` passes it to the executor. */
 export interface CallSpec {
   /** The resolved keys, in any order. */
   readonly keys: readonly string[];
-  /** The method that calls, for messages: `StockService.decrease`. */
+  /** The name of the calling method, for messages: `StockService.decrease`. */
   readonly label: string;
-  /** The method with `@Leader`. The label of its call is that of every leader. */
+  /** For `@Leader`: the name of the decorated method. `label` doesn't tell it, because all leaders have the label `LockService.lead`. */
   readonly method?: string;
-  /** The key as it stands on the method: `stock:<id>`. */
+  /** The key template as written in the decorator: `stock:<id>`. */
   readonly template?: string;
   /** The options of the call, already checked. */
   readonly options: LockOptions;
   /** The arguments of a locked method. One of them may be the handle of a transaction. */
   readonly args?: readonly unknown[];
-  /** Ends the waiting. */
+  /** Cancels the wait for the locks when it aborts. */
   readonly signal?: AbortSignal;
   /** Set by `observe()`, which switches the option `transaction` off by itself. */
   readonly isStream?: boolean;
-  /** Present if it may share a run with other calls. */
+  /** Present for a method with `batch`, whose call may share a run with other calls. */
   readonly batch?: BatchPart;
-  /** Set if its method handles an event, so that no caller tries again after a refusal. */
+  /** Set if the method is an event handler, which has no caller that would try again if it gets no lock. */
   readonly eventSource?: EventSource | undefined;
-  /** Present while such a call waits as an event: see `EventWaits`. */
+  /** Present while an event handler's call waits by the rules for events: see `EventWaits`. */
   readonly wait?: EventWait;
-  /** Whether its method has `@ExclusiveJob` or a schedule. Undefined unless a method with `whenBusy: 'skip'` calls. */
+  /** Whether the method has `@ExclusiveJob` or a schedule. Undefined unless the method has `whenBusy: 'skip'`. */
   readonly isJob?: boolean | undefined;
-  /** Whether it is the call of a job, and its keys are among that job's first 100. */
+  /** Whether this is a job's call whose keys count as the same at every run: see `FixedKeys`. */
   readonly hasFixedJobKeys?: boolean;
-  /** Present for the run of a claimed tick. Resolves to whether the call asks the strategy again after this refusal. */
+  /** Present when a scheduled job runs a tick that it has claimed. Resolves to whether the call retries after this error. */
   readonly asksAgain?: ((refusal: unknown) => Promise<boolean>) | undefined;
 }
 
-/** Where an event comes from. A request may await an event of the source `process`, as by `emitAsync()`. */
+/** Where an event comes from. `process` is an in-process event, which an HTTP request may be awaiting through `emitAsync()`. */
 export type EventSource = 'broker' | 'gateway' | 'queue' | 'process';
 
-/** One event, over all its attempts. */
+/** The state of one event's wait for its locks, which lasts across all retries. */
 export interface EventWait {
-  /** Its first key, and the name of that key's strategy. Events with the same ones keep their order. */
+  /** The event's first key, and the name of that key's strategy. Events with the same key and strategy run in order of arrival. */
   readonly key: string;
   readonly strategy: string;
-  /** Rises in order of arrival. */
+  /** A sequence number that rises with each arriving event. */
   readonly order: number;
   readonly source: EventSource | undefined;
-  /** When it came, by `performance.now()`. */
+  /** When the event arrived, by `performance.now()`. */
   readonly since: number;
-  /** Whether it asks again after a failure, because no option limits its wait. */
+  /** Whether the event waits for minutes and retries after a failure, because no option of its handler limits the wait. */
   readonly isPatient: boolean;
-  /** Whether a strategy has rejected it because of the shut-down. */
+  /** Whether a strategy has already rejected the event once because of the shutdown. */
   wasRejected: boolean;
 }
 
 /** A method with `batch`. */
 export interface BatchMethod {
   readonly maxItems: number;
-  /** Runs it once. Resolves to one result per item, or rejects. */
+  /** Runs the method once. Resolves to one result per item, or rejects. */
   run(self: object, others: readonly unknown[], items: readonly unknown[]): Promise<readonly unknown[]>;
 }
 
-/** What one call brings to a run. */
+/** What one call of a method with `batch` contributes to a shared run. */
 export interface BatchPart {
   readonly method: BatchMethod;
   readonly self: object;
@@ -72,16 +73,16 @@ export interface BatchPart {
   readonly onBegin?: () => void;
 }
 
-/** What is known of a call when it begins to wait for a lock. */
+/** A call's request for one of its keys, with everything that the acquirer, the features and the diagnostics need to know about it. */
 export interface KeyRequest {
   readonly call: CallSpec;
   readonly event: LockEvent;
   readonly request: LockRequest;
   readonly strategy: LockStrategy;
-  /** The trace that the call belongs to. */
+  /** The id of the trace that the call belongs to, if the instrumentation provides one. */
   readonly trace: string | undefined;
-  /** Present if it waits for this lock as an event. */
+  /** Present if the call is an event handler's, and waits for this lock by the rules of `EventWaits`. */
   readonly wait?: EventWait;
-  /** Present if the call takes keys ahead, and so asks this in place of the strategy: see `key-prefetch.ts`. */
+  /** Present if the call prefetches its keys. The request then goes to this object instead of the strategy: see `key-prefetch.ts`. */
   readonly ahead?: { acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> };
 }

@@ -1,45 +1,52 @@
+/** Lets transactions, guards and data layers find the locked calls around the running code, without importing the executor. */
 import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
 import { currentFrame, nodesOf, type CallNode, type TreeNode } from '../call-tree/frames.js';
 import type { Hold } from '../call-tree/hold.js';
 
 /** A locked call with its locks, as transactions and data layers see it. */
 export interface HoldingCall extends CallNode {
-  /** In the order in which they were taken. Empty if the work runs without a lock. */
+  /** The call's holds, in the order in which they were acquired. Empty if the work runs without a lock (`whenUnavailable: 'run'`). */
   readonly holds: readonly Hold[];
   readonly options: ResolvedLockOptions;
-  /** Those of its method, until it is done. */
+  /** The arguments of the locked method. Cleared when the call is done. */
   readonly args?: readonly unknown[] | undefined;
-  /** When it had all its keys, by `performance.now()`. */
+  /** When the call had acquired all its keys, by `performance.now()`. */
   readonly heldSince: number;
-  /** Why it fails at the end of its work, even if that has caught this error. */
+  /** An error that the call throws when its work ends, even if the work has caught the error. A guard sets it when it rejects a write. */
   deferredError?: Error | undefined;
-  /** The errors that `notFound` has made for missing rows inside it. */
+  /** The errors that a resource's option `notFound` has created for missing rows inside this call. They always cause a rollback. */
   notFoundErrors?: Set<unknown> | undefined;
-  /** What its work threw. */
+  /** The error that the call's work threw, if any. */
   readonly failure?: { readonly error: unknown } | undefined;
-  /** Aborts when one of its locks is lost. */
+  /** Aborts when one of the call's locks is lost. */
   readonly signal: AbortSignal;
   readonly isLost: boolean;
-  /** Its place in the pool's queue from before its wait for the locks. Only the data layer that made it can read it. */
+  /**
+   * The call's position in the queue for a pooled connection, taken before the call waited for its locks. The value is opaque to everything
+   * but the data layer that created it.
+   */
   readonly placeInPool?: object | undefined;
-  /** Set by a data layer that can tell the wait for a connection from the begin of the transaction. */
+  /** How long the call waited for a pooled connection. Set only by a data layer that can measure this wait separately from the BEGIN. */
   poolWait?: PoolWait | undefined;
-  /** @throws a lock was lost or released. */
+  /** Throws if one of the call's locks was lost or released. */
   assertHeld(): void;
-  /** Keeps its locks until the returned function is called, and for one `ttl` after the call at most. */
+  /**
+   * Called when a write begins, which the method may not await. Keeps the call's locks until the returned function is called, but at most
+   * for one `ttl` after the call has ended.
+   */
   beginWrite(): () => void;
 }
 
-/** When a holder waited for its connection, by `performance.now()`. */
+/** The period in which a call that held its locks waited for a pooled connection, by `performance.now()`. */
 export interface PoolWait {
   readonly from: number;
-  /** Infinity while it waits. */
+  /** Infinity while the call is still waiting. */
   to: number;
 }
 
 const NONE: readonly HoldingCall[] = [];
 
-/** The locked calls around the running code, the innermost first. They may have ended. */
+/** The locked calls around the running code, the innermost first. Some of these calls may have ended already. */
 export function callsAround(): readonly HoldingCall[] {
   const frame = currentFrame();
   return frame === undefined ? NONE : nodesOf(frame).filter(isHoldingCall);

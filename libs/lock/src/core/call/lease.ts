@@ -134,7 +134,7 @@ export class Lease implements AsyncDisposable {
     return this.release();
   }
 
-  /** The `holdAtMost` of this lease, and of those that it borrows from. */
+  /** The `holdAtMost` timers of this lease, and of the outer leases that it borrows from. */
   private get timeLimits(): readonly TimeLimit[] {
     return this.call.holds.flatMap(({ timeLimits }) => timeLimits);
   }

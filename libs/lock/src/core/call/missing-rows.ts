@@ -1,4 +1,7 @@
-/** Answers a call whose key names a row that doesn't exist. Only `typeormLock()` has such keys, and only a call knows its method. */
+/**
+ * Chooses the error for a call whose key names a table row that doesn't exist. Only `typeormLock()` has such keys. The strategy doesn't
+ * know which method is calling, so it attaches a {@link MissingRow} to its error, and the warning with the method's name is logged here.
+ */
 import { Logger } from '../../utils/logger.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { callsAround } from './holding-call.js';
@@ -6,9 +9,9 @@ import { Throttle } from '../../utils/log-throttle.js';
 
 /** What a strategy adds to its `LockTargetNotFoundError`. */
 export interface MissingRow {
-  /** Makes the error of the resource's option `notFound`. Returns undefined without that option. */
+  /** Creates the application's error from the resource's option `notFound`. Returns undefined if that option is not set. */
   ownError(): Error | undefined;
-  /** Set if the key's column can't hold its value. It continues a sentence that begins with the name of the method. */
+  /** A warning to log if the key's value can't be stored in its column at all. The name of the method is put in front of this text. */
   readonly warning?: string;
 }
 
@@ -20,8 +23,8 @@ export function withMissingRow(error: Error, row: MissingRow): Error {
 }
 
 /**
- * Notes that the calls around the running code get this error of the application instead of a `LockError`. They then roll back as
- * after that, even if `noRollbackFor` lists its class. Otherwise `notFound` would commit half of a transfer to a missing account.
+ * Records that the application's `notFound` error is thrown in place of a `LockError`. The calls around the running code then roll back,
+ * even if their `noRollbackFor` lists the error's class. Otherwise a transfer to a missing account would commit its first half.
  */
 export function inPlaceOfLockError(error: Error): Error {
   for (const call of callsAround()) (call.notFoundErrors ??= new Set()).add(error);
@@ -31,7 +34,7 @@ export function inPlaceOfLockError(error: Error): Error {
 export class MissingRows {
   private readonly once = new Throttle(Infinity);
 
-  /** The error for the caller of a method that has got no lock. */
+  /** Returns the error to throw for a method that got no lock: the application's `notFound` error for a missing row, or else `error`. */
   errorFor(label: string, error: unknown): unknown {
     const row = missingRows.get(error as object);
     if (row?.warning !== undefined && this.once.allows(label))

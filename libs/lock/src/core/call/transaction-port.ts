@@ -1,13 +1,15 @@
 /**
- * How a call begins and ends transactions. `transactions/` implements both interfaces. A call has a transaction in two ways:
+ * The interfaces through which a locked call begins and ends transactions. `transactions/` implements them. A call can have a transaction
+ * in two ways:
  *
- * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing
- *   token, so that the database refuses it if a later holder has written already. There is no fence if the strategy has no
- *   tokens, as `quorumLock()`, or if they count in one process only, as with `memoryLock()`.
+ * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing token, so
+ *   that the database rejects the transaction if a later holder has written already. There is no fence if the strategy has no tokens, as
+ *   `quorumLock()`, or if they count in one process only, as with `memoryLock()`.
  * - **The lock is a transaction**, as with `typeormLock()`: its lease has a `transaction`, which the release ends.
  *
- * Inside another transaction of its data source, the call joins that one. Its work is then undone if it throws, and committed with the
- * outer one. Read `runFenced` for the first way, and `runInLock`, `settle` and `commit` for the second.
+ * Inside another transaction of its data source, the call joins that outer transaction. The call's writes are then undone if the call
+ * throws, and are otherwise committed with the outer transaction. Read `runFenced` for the first way, and `runInLock`, `settle` and
+ * `commit` for the second.
  */
 import type {
   ApplicationDefaults,
@@ -20,20 +22,24 @@ import type { Hold } from '../call-tree/hold.js';
 import type { HoldingCall } from './holding-call.js';
 import type { CallSpec } from './call-spec.js';
 
-/** The transactions of one application. */
+/** Finds and begins transactions for the locked calls of one application. */
 export interface Coordinator {
   /**
-   * Whether the running code is inside an open transaction of a data source, by default of the default one.
-   * Always false if the module has no `transactions`.
+   * Whether the running code is inside an open transaction of the named data source, or of the default data source if none is named. Always
+   * false if the module has no `transactions` option.
    */
   isActive(dataSource?: string): boolean;
-  /** Whether a call is inside a transaction that has no frame around it: an argument or an ORM's own context shows it. */
+  /**
+   * Whether a call belongs to a transaction that has no frame around the call, but is passed as an argument or kept in an ORM's own async
+   * context.
+   */
   isGivenTransaction(call: CallSpec): boolean;
   /**
-   * Runs `start` inside the transaction that the call has as an argument, or else where the running code is. Begins none.
+   * Runs `start` inside the transaction whose handle the call has as an argument. Without such an argument, `start` runs in the current
+   * context. Never begins a transaction.
    *
-   * @param isTransactional - called if a transaction is only inside an argument, as in `addItem({ manager }, id)`. Only a transactional
-   *   call joins that one.
+   * @param isTransactional - called if the handle is only a property of an argument, as in `addItem({ manager }, id)`. Only a transactional
+   *   call joins the transaction then.
    */
   place<T>(
     call: CallSpec,
@@ -43,57 +49,69 @@ export interface Coordinator {
   ): Promise<T>;
   /** The open transaction whose handle is one of the values. */
   carriedBy(values: readonly unknown[]): object | undefined;
-  /** Asked before a call waits for its locks, so that this wait also counts as its wait for a connection. */
+  /**
+   * Takes a position in the queue for a pooled connection. Called before a call waits for its locks, so that the time spent waiting for the
+   * locks also counts as waiting for a connection.
+   */
   placeInPool(dataSource?: string): object | undefined;
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 
 /** What the data layer of a transaction does for the method that runs in it. */
 export interface MethodHooks {
-  /** Called when the call has its fences and its turns, just before its method. */
+  /** Called just before the locked method runs, once the call has written its fences and got its turns. */
   beforeMethod?(): Promise<void> | undefined;
 }
 
-/** The transactions of one call. */
+/** Runs, commits and rolls back the transactions of one locked call. */
 export interface CallTransactions {
-  /** `transaction: true`: begins or joins a transaction, fences it, runs the work, and commits what it has begun. */
+  /**
+   * For `transaction: true`: begins or joins a transaction, writes the fencing tokens, and runs the work. Commits the transaction if this
+   * call began it.
+   */
   runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T>;
-  /** Runs work in the transaction that a lock is. Call it inside the `run` of that lease's transaction. */
+  /** For a lock that is a transaction, as with `typeormLock()`: runs work in that transaction. Call it inside `lease.transaction.run()`. */
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
-  /** Those of the transaction that one of its locks is, or is in. */
+  /** The hooks of the transaction that one of the call's locks has begun or joined, as with `typeormLock()`. */
   readonly hooks: MethodHooks | undefined;
-  /** Called when the call has got its turns. Makes a later failure undo only what is written from now on, not what others wrote while it waited. */
+  /**
+   * Called when a nested call has got its turns. If the call fails later, only the writes from this point on are undone, and not those that
+   * other calls made while this call waited.
+   */
   noteTurns(): Promise<void> | undefined;
-  /** Waits for the un-awaited work in the first transaction that one of its locks is. */
+  /** For locks that are transactions: waits for the un-awaited work in the first of those transactions. */
   settle(): Promise<void> | undefined;
-  /** Called when its method has thrown. Waits for the un-awaited queries that its rollback would refuse. */
+  /** Called when the locked method has thrown. Waits for the un-awaited queries that would be rejected after the rollback. */
   beforeRollback(): Promise<unknown> | undefined;
-  /** Commits the transactions that these locks are, in this order. */
+  /** For locks that are transactions: commits the transaction of each hold, in the given order. */
   commit(holds: readonly Hold[]): Promise<void>;
   /**
-   * Called after those transactions have ended. Releases the locks that nested calls took inside the transaction of a user's own strategy,
-   * if that was not committed. A transaction of `typeormLock()` does so itself.
+   * Called after the transactions of the call's locks have ended. If the transaction of a custom strategy was not committed, this releases
+   * the locks that nested calls took inside it. A transaction of `typeormLock()` releases such locks itself.
    */
   end(): Promise<void> | undefined;
-  /** Whether its work has sent a write in a transaction that its failure rolls back. */
+  /** Whether the call's work has sent a write that would be rolled back if the call failed. */
   readonly hasWritten: boolean;
   /**
-   * For a call that has committed, or released its savepoint. Resolves to `inside` if savepoints inside it have undone all rows that it
-   * wrote, and to `around` if the transaction around it undoes them.
+   * For a call that has committed or released its savepoint: finds out whether another rollback undid the call's writes anyway. Resolves to
+   * `inside` if savepoints inside the call have undone all its writes, and to `around` if the outer transaction undoes them.
    */
   otherRollback(): Promise<'inside' | 'around' | undefined>;
-  /** Why the transaction that its lock is has failed, if it has. */
+  /** If the call's lock is a transaction and that transaction has failed: the error that made it fail. */
   readonly failure: Error | undefined;
-  /** The error for the call's caller. That of a lost lock says so if all its work was rolled back for certain. */
+  /** Returns the error that the caller gets. The error of a lost lock is extended if all the call's work was certainly rolled back. */
   explain(error: unknown): unknown;
 }
 
-/** The name of the data source of `transaction`. Undefined for the default one. */
+/** The name of the data source that the option `transaction` names. Undefined for the default data source. */
 export function dataSourceOf({ transaction }: ResolvedLockOptions): string | undefined {
   return typeof transaction === 'string' ? transaction : undefined;
 }
 
-/** Whether a call has `transaction: false`, and doesn't need that to run without its lock under a default of `true`. */
+/**
+ * Whether a call has `transaction: false` without needing it. The one case that needs it is `whenUnavailable: 'run'` in a module whose
+ * defaults ask for a transaction.
+ */
 export function isNeedlessOptOut(options: LockOptions, defaults: ApplicationDefaults | undefined): boolean {
   const mayRunUnlocked = (options.whenUnavailable ?? defaults?.whenUnavailable) === 'run';
   return options.transaction === false && !(mayRunUnlocked && Boolean(defaults?.transaction));

@@ -1,6 +1,7 @@
 /**
- * A job without a transaction commits step by step, but the `afterCommit()` of each step waits for the job's lock. Each waiting callback
- * keeps about 10 KB, and a crash loses them all. They can't run earlier, because a callback may need the job's key.
+ * Warns when many `afterCommit()` callbacks wait for one long call. A job without a transaction may commit step by step, but the
+ * `afterCommit()` of each step waits until the job releases its lock. Each waiting callback takes about 10 KB, and a crash loses them all.
+ * The callbacks can't run earlier, because a callback may need the job's key.
  */
 import { Logger } from '../../utils/logger.js';
 import type { CallNode } from '../call-tree/frames.js';
@@ -10,12 +11,15 @@ const MAX_QUIET_FOLLOW_UPS = 1_000;
 const counts = new WeakMap<CallNode, number>();
 const warnedLabels = new Set<string>();
 
-/** Counts a follow-up whose transaction is committed, and that waits for the end of a call. */
+/** Counts an `afterCommit()` callback whose transaction is committed, but which still waits for the outer `call` to end. */
 export function noteWaitingFor(call: CallNode): void {
   counts.set(call, (counts.get(call) ?? 0) + 1);
 }
 
-/** Called for each new follow-up, so a job with one big last step gets no warning. Warns once per method. */
+/**
+ * Warns once per method if too many callbacks wait for `call`. Only a new `afterCommit()` triggers this check, so a job that registers all
+ * its callbacks in one big last step gets no warning.
+ */
 export function warnIfManyWaitFor(call: CallNode): void {
   const count = counts.get(call) ?? 0;
   if (count < MAX_QUIET_FOLLOW_UPS || warnedLabels.has(call.label)) return;

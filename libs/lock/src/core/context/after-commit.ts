@@ -1,6 +1,6 @@
 /**
- * `afterCommit()` waits for the outcome of the calls and transactions around the running code,
- * and runs its work if they stored their writes.
+ * `afterCommit()` waits until the locked calls and transactions around the running code have ended, and runs its callback if their writes
+ * were stored.
  */
 import { logFailure } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
@@ -16,7 +16,7 @@ import { afterPretendedCalls } from './unlocked-test-calls.js';
 /**
  * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
  * transaction it runs after a successful call. With neither a lock nor a transaction, it runs at once. The call doesn't wait for it.
- * Its error is logged. A shut-down waits up to three seconds for the work of the application's locked calls.
+ * Its error is logged. A shutdown waits up to three seconds for the work of the application's locked calls.
  *
  * @example
  * ```ts
@@ -40,7 +40,10 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const pending: PendingOutcome[] = [];
   const delays: Promise<Outcome>[] = [];
   const owners = new Map<FollowUps, string>();
-  /** How many outcomes decide: those up to the outermost transaction. A commit stands, even if a call around it fails later. */
+  /**
+   * How many entries of `pending` decide whether the callback runs: those up to the outermost transaction. A commit stands, even if a call
+   * around the transaction fails later.
+   */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
     const { node, run } = frame;
@@ -51,7 +54,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
       deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isManualNode(node)) {
-      // A call under the mark has its own outcome, unless it has used that transaction.
+      // A locked call under a manual transaction decides by its own outcome, unless the call has sent a query through that transaction.
       const isOwn = pending.length === 0 || node.transaction.hasLocks;
       if (
         deciding === undefined &&
@@ -60,13 +63,15 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
         !node.transaction.isOfTest
       ) {
         const outcome = node.transaction.outcomeOf(node, holder);
-        // A mark that isn't sure may be that of another branch of a `Promise.all`. Its rollback must not drop this work.
+        // An uncertain node may belong to another branch of a `Promise.all`. Its rollback must not drop this callback, so it only delays
+        // it.
         if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
         else delays.push(outcome);
       }
     } else if (isCall(node)) {
       const isOuterRun = run?.hasEnded === false && pending.at(0)?.call === node;
-      // A leader may hold its lease for days, so the calls inside it don't wait for that.
+      // A leader may hold its lease for days. So the `afterCommit()` of a call inside a lease of `lead()` or `acquire()` doesn't wait for
+      // that lease.
       if (!node.isReleasedByCaller || pending.length === 0 || isOuterRun)
         pending.push({
           outcome: node
@@ -85,7 +90,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
   try {
     if (pending.length > 0) {
-      // The calls around a rolled-back transaction may run on for long, and no shut-down should wait for dropped work.
+      // After a rollback, the follow-up ends at once. The outer calls may run for a long time, and the shutdown should not wait for a
+      // callback that will never run.
       void outcomesOf(decisive).then(
         (early) => {
           if (early.includes('undone')) followUp.end();
@@ -108,9 +114,12 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
 /** A call or transaction around an `afterCommit()`. */
 interface PendingOutcome {
   readonly outcome: Promise<Outcome>;
-  /** Turns true before the caller of that call or transaction goes on. The outcome may come later, after a release in the background. */
+  /**
+   * Turns true before the code that awaits the call or transaction continues. `outcome` may resolve later, after a release in the
+   * background.
+   */
   readonly hasEnded: () => boolean;
-  /** Absent for a transaction. */
+  /** The locked call. Absent if this entry stands for a transaction. */
   readonly call?: CallNode;
 }
 

@@ -1,15 +1,15 @@
 /**
- * Other libraries, such as nestjs-cls and MikroORM, keep their current transaction in an async context of their own.
- * This registry lets a locked call join such a transaction, and `outsideLocks()` leave it.
+ * Other libraries, such as nestjs-cls and MikroORM, keep their current transaction in an async context of their own. This registry lets a
+ * locked call join such a transaction, and lets `outsideLocks()` leave it.
  */
 import { processGlobal } from '../../utils/process-global.js';
 import type { Frame } from '../call-tree/frames.js';
 
-/** The locked call that {@link AmbientContext.place} is asked for. */
+/** The locked call for which {@link AmbientContext.place} looks for a transaction. */
 export interface PlacedCall {
-  /** Whether it handles an event, whose sender may not wait for it. */
+  /** Whether the call handles an event. The code that emitted the event may not wait for the call. */
   readonly isEvent: boolean;
-  /** To be set if it is in a transaction whose end would not be reported. */
+  /** `place` sets this flag if the call is inside a transaction whose commit or rollback the library would not notice. */
   mayBeUnseen: boolean;
 }
 
@@ -18,29 +18,39 @@ export type Placement = <T>(work: () => T) => T;
 
 /** Another library's async context, in which it keeps its transaction. */
 export interface AmbientContext {
-  /** Runs work outside it. `from`: the place in the tree that the work has left. */
+  /** Runs work outside the other library's context. `from` is the frame in which `outsideLocks()` was called. */
   leave<T>(work: () => T, from?: Frame): T;
   /**
-   * Finds the transaction of the running code, or one among the arguments of a locked method. Only for a library whose transactions
-   * have no frame around their code. Undefined if there is none, or if the code has its frame already.
+   * Finds this library's transaction around the running code or among a locked method's arguments, and returns a function that enters it.
+   * Returns undefined if there is no transaction, or if the code is inside its frame already. Only a library whose transactions have no
+   * frame around their code implements this method.
    */
   place?(args: readonly unknown[], call?: PlacedCall): Placement | undefined;
 }
 
-/** All such contexts of the process. They are not in the frames, because a library may still show a transaction that is over. */
+/**
+ * All registered contexts of the process. They are kept apart from the frames, because another library's context may still return a
+ * transaction that has ended.
+ */
 export const contexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
-/** Those with `place`. They have a set of their own, because every call looks at it. */
+/** The contexts that implement `place`. They have their own set, because every locked call iterates over them. */
 const placing = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 
-/** Makes {@link outsideLocks} and {@link afterCommit} leave a context, for as long as the caller keeps a reference to it. */
+/**
+ * Registers a context, so that {@link outsideLocks} and {@link afterCommit} leave it. The caller must keep a reference to the context,
+ * because the registry holds it weakly.
+ */
 export function addContext<Context extends AmbientContext>(context: Context): Context {
   contexts.add(new WeakRef(context));
   if (context.place !== undefined) placing.add(new WeakRef(context));
   return context;
 }
 
-/** Enters the transactions that other libraries show the running code. Undefined if there are none. */
+/**
+ * Returns a function that runs work inside the transactions which other libraries, such as nestjs-cls, have in their async contexts or find
+ * in `args`. Undefined if there are no such transactions.
+ */
 export function ambientTransactionRunner(
   args: readonly unknown[] = [],
   call?: PlacedCall,

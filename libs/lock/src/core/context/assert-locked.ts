@@ -1,8 +1,8 @@
 /**
- * What `assertLocked()` counts as held.
+ * `assertLocked()` lets code check that its caller holds a lock.
  *
- * A key counts as held through `limit` or `shared`, too. Code in `outsideLocks` or `afterCommit` is outside every lock. Under
- * `withoutLocks`, each locked method counts as holding its keys.
+ * A key that is held with `limit` or `shared` counts as held, too. Code in `outsideLocks` or `afterCommit` is outside every lock. In a test
+ * that uses `withoutLocks`, each locked method counts as holding its keys.
  */
 import { LockNotOwnedError } from '../../contracts/lock-error.js';
 import { checkKey, printable } from '../../contracts/keys/lock-key.js';
@@ -11,7 +11,7 @@ import { currentFrame, heldKeys, nodesOf } from '../call-tree/frames.js';
 import { simulatedLocks } from './unlocked-test-calls.js';
 import { isHoldingCall, type HoldingCall } from '../call/holding-call.js';
 
-/** How many keys an error names. */
+/** The maximum number of held keys that the error message lists. */
 const MAX_NAMED_KEYS = 3;
 
 /**
@@ -47,7 +47,7 @@ function isPretended(key: string | undefined): boolean {
   return all.some((locks) => !locks.isOver() && hasKey(locks.keys(), key));
 }
 
-/** As they were typed, and as they are stored. */
+/** The call's keys in both spellings: as the application wrote them, and as the store has them. */
 function keysOf({ keys, holds }: HoldingCall): readonly string[] {
   return [...keys, ...holds.map(({ granted }) => granted.key)];
 }

@@ -26,7 +26,7 @@ export function outsideLocks<T>(work: () => T): T {
   return leftAt.run(performance.now(), () => leave(work));
 }
 
-/** Not in the frames, because code without a frame takes the fast paths. */
+/** When `outsideLocks()` was called. This is not stored in a frame, because code without any frame takes faster paths. */
 const leftAt = processGlobal('left-at', () => new AsyncLocalStorage<number>());
 
 /** When the innermost {@link outsideLocks} around the running code was called, by `performance.now()`. */

@@ -1,16 +1,16 @@
 /**
- * The calls of a unit test that runs methods under `withoutLocks`. They are apart from the tree, so that only `assertLocked()` and
- * `afterCommit()` take them for locked calls.
+ * Simulates locks for unit tests that run locked methods under `withoutLocks`. These calls are kept out of the call tree, so that only
+ * `assertLocked()` and `afterCommit()` treat them as locked calls.
  */
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
 import { keepsWrites, type LockOptions } from '../../contracts/options/lock-options.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-/** The locks that a method would have. */
+/** The locks that a method would hold if the test had not switched locking off. */
 export interface PretendedLocks {
   keys(): readonly string[];
   isOver(): boolean;
-  /** Absent for a leader, whose end no work waits for. */
+  /** Absent for a method with `@Leader`, because `afterCommit()` doesn't wait for the end of a leadership. */
   readonly call?: PretendedCall;
 }
 
@@ -22,7 +22,7 @@ interface PretendedCall {
 
 const storage = processGlobal('pretended-locks', () => new AsyncLocalStorage<readonly PretendedLocks[]>());
 
-/** Those around the running code, the innermost first. */
+/** The simulated locks around the running code, the innermost first. */
 export function simulatedLocks(): readonly PretendedLocks[] {
   return storage.getStore() ?? [];
 }
@@ -35,7 +35,10 @@ export function outsidePretendedLocks<T>(work: () => T): T {
   return simulatedLocks().length === 0 ? work() : storage.run([], work);
 }
 
-/** Runs a method. The work that waits for its end begins before its caller goes on, so that a test needs no further wait. */
+/**
+ * Runs a locked method with simulated locks. Its `afterCommit()` callbacks begin before the returned promise settles, so that a test needs
+ * no further wait.
+ */
 export async function runUnlockedCall<T>(
   keys: () => readonly string[],
   options: LockOptions,
@@ -54,7 +57,10 @@ export async function runUnlockedCall<T>(
   }
 }
 
-/** Runs work once the calls around it have succeeded. As with real locks, a commit stands even if a call around it fails later. */
+/**
+ * Runs work once the unlocked test calls around the running code have succeeded. As with real locks, the work of a transactional call runs
+ * even if a call around that one fails later.
+ */
 export function afterPretendedCalls(work: () => void): void {
   const calls = simulatedLocks().flatMap(({ call }) => call ?? []);
   const running = calls.find(({ state }) => state === 'running');

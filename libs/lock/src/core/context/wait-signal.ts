@@ -1,11 +1,12 @@
+/** Cancels the waits for locks inside an HTTP request when its client disconnects, so that no work begins for a client that is gone. */
 import { setMaxListeners } from 'node:events';
 import { currentFrame, runInside, type TreeNode } from '../call-tree/frames.js';
 import type { CallSpec } from '../call/call-spec.js';
 
-/** Returns nothing once the request has ended. */
+/** Returns the signal of an HTTP request, or undefined once the request has ended. */
 type WaitSignal = () => AbortSignal | undefined;
 
-/** A request, whose signal ends the waiting for every lock that is wanted inside it. */
+/** An HTTP request in the call tree. When the request's signal aborts, the calls inside the request stop waiting for their locks. */
 class RequestNode implements TreeNode {
   readonly kind = 'request';
 
@@ -21,17 +22,19 @@ function isRequest(node: TreeNode): node is RequestNode {
 }
 
 /**
- * Runs work in which every wait for a lock rejects with the signal's reason when the signal aborts. Locks that are held stay.
- * The interceptor passes the signal of a client that hung up. A timer that a request started may outlive it, so the signal is
- * asked for at each wait.
+ * Runs work in which each wait for a lock rejects with the signal's reason when the signal aborts. Locks that are already held stay held.
+ * The interceptor passes a signal that aborts when the client disconnects. `waitSignal` is called again for each wait, because a timer that
+ * a request has started may outlive the request.
  */
 export function withWaitSignal<T>(waitSignal: WaitSignal, work: () => T): T {
   return runInside(new RequestNode(waitSignal), work);
 }
 
 /**
- * The signal that ends a call's wait: its own, and those of the requests around it. A nested call gets none of those, because its caller
- * has begun and must finish. Nor does an event, because it has happened even if the client hangs up.
+ * The signal that cancels a call's wait for its locks: the call's own signal, combined with those of the HTTP requests around it.
+ *
+ * A nested call ignores the requests' signals, because its caller has begun and must finish. An event handler ignores them too, because the
+ * event has happened even if the client disconnects.
  */
 export function waitSignalOf({
   signal: own,
@@ -43,7 +46,7 @@ export function waitSignalOf({
     if (frame.node.kind === 'call' || frame.node.kind === 'ended call') break;
     const signal = isRequest(frame.node) ? frame.node.waitSignal() : undefined;
     if (signal === undefined) continue;
-    // Any number of locks may wait for one request, and Node warns of a leak from eleven listeners on.
+    // Any number of calls may listen to one request's signal, and Node warns of a leak from eleven listeners on.
     setMaxListeners(0, signal);
     all = all === undefined ? signal : AbortSignal.any([all, signal]);
   }

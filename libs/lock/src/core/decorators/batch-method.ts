@@ -1,4 +1,6 @@
-/** The contract of a method with `batch`: its last argument is a list, and it returns one result per item, in their order. */
+/**
+ * Checks the contract of a method with `batch`: its last argument is a list, and it returns one result per item, in the order of the items.
+ */
 import { inspect, types as kinds } from 'node:util';
 import { canEmptyContext } from '../../utils/empty-context.js';
 import type { BatchMethod, BatchPart } from '../call/call-spec.js';
@@ -17,7 +19,7 @@ interface Declared {
 
 const SIGNATURE = 'as in sell(id: number, orders: Order[]): Promise<Sale[]>';
 
-/** The other options. What is no object stays, for their check to refuse. */
+/** Returns the options without `batch`. A value that is no object is returned as it is, so that the check of the options throws for it. */
 export function withoutBatch<Options extends BatchOption>(settings: Options): Omit<Options, 'batch'> {
   if (typeof settings !== 'object' || settings === null) return settings;
   const others = { ...settings };
@@ -33,7 +35,7 @@ export function batchKeepsNoWrites(label: string): LockConfigurationError {
 }
 
 /**
- * Undefined for a method without `batch`.
+ * Validates the option `batch`, and wraps the method in a check of its results. Returns undefined for a method without `batch`.
  *
  * @throws {LockConfigurationError} the size is out of its range, or the method takes no list.
  */
@@ -42,7 +44,7 @@ export function batchMethodOf(
   declared: Declared,
   apply: (self: object, args: unknown[]) => Promise<unknown>,
 ): BatchMethod | undefined {
-  // An empty text is refused below, because the method expects a list and would get one item.
+  // Only undefined switches batching off. An empty string throws below, because the method expects a list and would get one item.
   if (size === undefined) return undefined;
   const { label } = declared;
   const maxItems = valueOf(size, 'number');
@@ -72,18 +74,23 @@ export function batchMethodOf(
   };
 }
 
-/** False only where the source or the decorator metadata is there, and says so. */
+/** Whether the method's last parameter may be a list. False only if the method's source or its decorator metadata proves otherwise. */
 function mayTakeList({ target, propertyKey, method }: Declared): boolean {
   const types = Reflect.getOwnMetadata('design:paramtypes', target, propertyKey) as unknown[] | undefined;
   if (types?.length === 0 || [String, Number, Boolean, Date].includes(types?.at(-1) as never)) return false;
   const declared = parametersInClass(target, propertyKey);
   if (declared !== undefined) return declared.length > 0 && declared.at(-1)?.type !== 'RestElement';
   const last = parameterNames(target, propertyKey, method)?.at(-1);
-  // The wrapper of another decorator has a rest parameter, too, but its types are those of the method.
+  // The source may be that of another decorator's wrapper, `(...args)`. So a lone rest parameter passes. The types checked above are those
+  // of the real method.
   return last?.rest !== true || last.index === 0;
 }
 
-/** @throws {LockConfigurationError} the last argument is no list. */
+/**
+ * Splits a call's arguments into its list of items and the other arguments.
+ *
+ * @throws {LockConfigurationError} the last argument is no list.
+ */
 export function partOf(
   method: BatchMethod,
   self: object,
@@ -101,7 +108,10 @@ function isThenable(value: unknown): boolean {
   return typeof (value as Partial<PromiseLike<unknown>> | null | undefined)?.then === 'function';
 }
 
-/** Waits for the work that has begun, so that it ends inside the lock and its transaction. A lazy query is not started. */
+/**
+ * Throws because a batch method has returned promises among its results. First waits for those promises, so that their work ends inside the
+ * lock and its transaction. Other thenables, such as lazy queries, are not started.
+ */
 async function refusePromises(results: readonly unknown[], label: string): Promise<never> {
   await Promise.allSettled(results.filter(kinds.isPromise));
   throw new LockConfigurationError(
@@ -109,7 +119,11 @@ async function refusePromises(results: readonly unknown[], label: string): Promi
   );
 }
 
-/** @param list - the copy of the items that the method got */
+/**
+ * Checks that a batch method has returned one result per item, and has not reordered its list.
+ *
+ * @param list - the copy of the items that the method got
+ */
 function checkedResults(
   results: unknown,
   items: readonly unknown[],

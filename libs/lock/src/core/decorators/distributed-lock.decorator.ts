@@ -1,4 +1,5 @@
-// The wrapper of a method makes its keys, and passes the call to its host. `../calls/lock-executor.ts` has the map of `core/`.
+// The decorator wraps a method in a function that builds the keys from the arguments, and passes the call to the injected `LockHost`.
+// `../execution/lock-executor.ts` has the map of `core/`.
 import type { OptionNames } from '../../contracts/options/known-options.js';
 import {
   LOCK_OPTIONS,
@@ -99,7 +100,11 @@ export function DistributedLock<
 
 const OPTIONS: OptionNames<MethodLockOptions & BatchOption> = { ...LOCK_OPTIONS, batch: true };
 
-/** @param listed - the options of the decorator that the user has written, for the error of an unknown one */
+/**
+ * The implementation behind `@DistributedLock` and `@ExclusiveJob`.
+ *
+ * @param listed - the option names of the decorator that the user has written, for the error about an unknown option
+ */
 export function lockDecorator(
   key: LockKey,
   settings: Settings<Omit<MethodLockOptions, 'whenBusy'>> & Pick<MethodLockOptions, 'whenBusy'> & BatchOption,
@@ -128,7 +133,7 @@ export function lockDecorator(
     const mayBeProcessor = propertyKey === 'process' && !limitsWait(options);
     const fixedKeys = options.whenBusy === 'skip' ? new FixedKeys() : undefined;
 
-    // Not async, which saves each call a promise.
+    // This function is not async, which saves each call a promise.
     const run = (
       self: object | undefined,
       args: unknown[],
@@ -172,7 +177,8 @@ export function lockDecorator(
       const client = source === 'gateway' && propertyKey === 'handleConnection' ? args[0] : undefined;
       return handleEvent(label, client, (onBegin) => run(self, args, source, onBegin));
     };
-    // Decorators above it may demand an async function, as those of MikroORM do. It always returns a promise.
+    // The wrapper is made to look like an async function, because decorators above it may demand one, as those of MikroORM do. It always
+    // returns a promise.
     Object.setPrototypeOf(locked, ASYNC_FUNCTION);
     copyFunctionMetadata(method, locked);
     addLockedMethod(target, {
@@ -195,7 +201,10 @@ function hasSchedule(self: object | undefined, propertyKey: string | symbol): bo
   return typeof method === 'function' && Reflect.hasMetadata('SCHEDULER_TYPE', method);
 }
 
-/** The same object for all calls, unless `whenBusy` needs their arguments. */
+/**
+ * Returns a function that gives the options for one call. All calls share one object, unless `whenBusy` is a function, which must get each
+ * call's arguments.
+ */
 function callOptions({ whenBusy, ...others }: MethodLockOptions): (args: readonly unknown[]) => LockOptions {
   if (typeof whenBusy !== 'function') {
     const options = { ...others, whenBusy };

@@ -1,3 +1,4 @@
+/** `@ExclusiveJob` locks a scheduled method, and stores the metadata by which `nest/schedules` runs each tick on one server. */
 import type { OptionNames } from '../../contracts/options/known-options.js';
 import { checkDuration, WORK_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -83,23 +84,29 @@ export function ExclusiveJob<Key extends LockKey>(
 
 const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...WORK_OPTIONS, oncePerTick: true, catchUp: true };
 
-/** What `@ExclusiveJob` says of a method. `nest/schedules/method-jobs.ts` joins it with the method's schedule, which may come later. */
+/**
+ * The metadata that `@ExclusiveJob` stores on a method. `nest/schedules/method-jobs.ts` combines it with the method's schedule, whose
+ * decorator may run later.
+ */
 export interface DeclaredJob {
-  /** Which of the method's locks is that of this decorator. */
+  /** The lock that this decorator has added. The method may have other lock decorators, too. */
   readonly lock: LockedMethod;
   readonly key: MethodKey;
-  /** Whether the job claims its ticks. With `required`, a method without a schedule is a mistake. */
+  /** Whether the job claims its ticks, so that each runs on only one server. With `required`, a method without a schedule is a mistake. */
   readonly ticks: 'required' | 'if scheduled' | 'never';
-  /** In milliseconds. */
+  /** The option `catchUp`, in milliseconds. */
   readonly catchUp: number | undefined;
-  /** With or without a unit. */
+  /** The option `catchUp` as the user wrote it, with or without a unit. */
   readonly writtenCatchUp: unknown;
 }
 
-/** In the metadata of the prototype, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+/**
+ * The metadata key of a {@link DeclaredJob}. Jobs are stored on the prototype and not in a variable, because the package may be loaded
+ * twice, as CommonJS and as ESM.
+ */
 const JOB = Symbol.for('nestjs-distributed-lock:job');
 
-/** The nearest declaration of a method, which may be that of a parent class. */
+/** The `@ExclusiveJob` of a method, which may be inherited from a parent class. */
 export function declaredJobOf(instance: object, propertyKey: string | symbol): DeclaredJob | undefined {
   return Reflect.getMetadata(JOB, instance, propertyKey) as DeclaredJob | undefined;
 }
@@ -119,7 +126,7 @@ function ticksOf(
   );
 }
 
-/** A claim lasts a little longer at most. */
+/** The largest `catchUp`, 24 days. The claim of a tick can't last much longer than that. */
 const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;
 
 function windowOf(

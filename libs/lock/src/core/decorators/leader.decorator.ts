@@ -1,3 +1,4 @@
+/** `@Leader` only stores metadata and guards against direct calls. `leaders.ts` starts the elections when the application starts. */
 import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import {
   readLockOptions,
@@ -42,20 +43,26 @@ export interface LeaderMethod {
 
 const OPTIONS: OptionNames<LeaderOptions> = { strategy: true, ttl: true, retryDelay: true, normalize: true };
 
-/** In the metadata of the prototype, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+/**
+ * The metadata key of a class's leader methods. They are stored on the prototype and not in a variable, because the package may be loaded
+ * twice, as CommonJS and as ESM.
+ */
 const LEADER_METHODS = Symbol.for('nestjs-distributed-lock:leader-methods');
 
-/** A property that only makes Nest refuse to start without `LockModule`. Nest prints this text then. */
+/**
+ * The key of an injected property whose only purpose is to fail the startup if `LockModule` is not imported. Nest prints the symbol's text
+ * in its error.
+ */
 const NEEDS_MODULE = Symbol.for(
   'LockModule, which methods with @Leader need. Import LockModule.forRoot({ strategy: … })',
 );
 
 /**
- * Calls a method with a signal whenever this process becomes the leader of a key. The process leads until the signal aborts, also if
- * the method returns. The signal aborts when the lock is lost, the method throws or the application shuts down. After a loss or an
- * error, the process applies again.
+ * Calls a method with a signal whenever this process becomes the leader of a key. The process leads until the signal aborts, also if the
+ * method returns. The signal aborts when the lock is lost, the method throws or the application shuts down. After a loss or an error, the
+ * process applies again.
  *
- * The start of the application doesn't wait for the leadership. A direct call needs a signal, and takes no lock.
+ * The startup of the application doesn't wait for the leadership. A direct call needs a signal, and takes no lock.
  *
  * With `@Leader('ticker')` on it:
  * ```ts
@@ -92,7 +99,8 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
       retryDelay: readOptionalDuration(label, 'retryDelay', retryDelay) ?? DEFAULT_RETRY_DELAY_MS,
     });
 
-    // A route, a listener or a schedule on the same method would otherwise run it in every process.
+    // The wrapper throws unless it is called with a signal. Otherwise a route, a listener or a schedule on the same method would run the
+    // method in every process.
     const guarded = function (this: unknown, ...args: unknown[]): unknown {
       const [signal] = args;
       if (signal instanceof AbortSignal) {
@@ -105,14 +113,14 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
           'Move shared work to a method of its own. In a unit test, pass the signal of an AbortController.',
       );
     };
-    // Decorators above it may demand an async function.
+    // The wrapper of an async method must look async too, because decorators above it may demand an async function.
     Object.setPrototypeOf(guarded, Object.getPrototypeOf(method) as object);
     copyFunctionMetadata(method, guarded);
     replaceMethod(target, propertyKey, descriptor, guarded);
   };
 }
 
-/** The methods of an object or prototype, with the inherited ones. */
+/** The methods with `@Leader` of an object or prototype, including inherited ones. */
 export function leaderMethodsOf(instance: object): readonly LeaderMethod[] {
   return (Reflect.getMetadata(LEADER_METHODS, instance) as readonly LeaderMethod[] | undefined) ?? [];
 }

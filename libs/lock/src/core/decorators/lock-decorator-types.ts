@@ -1,3 +1,4 @@
+/** The types of `@DistributedLock`, which make the compiler reject a method that doesn't fit its key or its options. */
 import type { LockOptions } from '../../contracts/options/lock-options.js';
 import type { LockBusyError } from '../../contracts/lock-error.js';
 
@@ -61,8 +62,8 @@ export type LockDecorator<Key extends LockKey, Busy extends WhenBusy, Size exten
 type AnyMethod = (...args: never[]) => unknown;
 
 /**
- * `unknown` for a method that can be locked, else a sentence for the compiler's message. It is a conditional type,
- * because a signature with a rest tuple gets optional parameters and wider functions wrong.
+ * `unknown` for a method that can be locked, or else a sentence that the compiler shows in its error. This is a conditional type, because a
+ * signature with a rest tuple gets optional parameters and wider functions wrong.
  */
 type Lockable<Method extends AnyMethod, Key extends LockKey, Busy extends WhenBusy> = [
   ReturnType<Method>,
@@ -74,7 +75,10 @@ type Lockable<Method extends AnyMethod, Key extends LockKey, Busy extends WhenBu
       : 'The parameters of the key function must take the arguments of the method'
   : 'A locked method must return a Promise';
 
-/** The whole of {@link BatchSize} comes from options that were passed on, which may have no `batch`. */
+/**
+ * Like `Lockable`, for the option `batch`. If `Size` is the whole union {@link BatchSize}, the options were passed on from elsewhere and
+ * may have no `batch`, so the method is not checked.
+ */
 type Batchable<Method extends AnyMethod, Size extends BatchSize> = [Size] extends [undefined]
   ? unknown
   : number | string extends Size
@@ -89,7 +93,10 @@ type Batchable<Method extends AnyMethod, Size extends BatchSize> = [Size] extend
 
 type ResultsMissing = 'A method with batch must return one result per item, as in Promise<Sale[]>';
 
-/** The compiler infers the whole of {@link WhenBusy} where the option is not given. */
+/**
+ * Like `Lockable`, for the option `whenBusy`. If the option is not given, the compiler infers the whole union {@link WhenBusy}, and the
+ * method is not checked.
+ */
 type AnswersBusy<Method extends AnyMethod, Busy extends WhenBusy> = WhenBusy extends Busy
   ? unknown
   : 'skip' extends Busy

@@ -1,3 +1,4 @@
+/** Connects decorated methods to their application. A decorator runs before any application exists, so Nest injects a `LockHost` later. */
 import { Inject, Optional } from '@nestjs/common';
 import { runUnlockedCall } from '../context/unlocked-test-calls.js';
 import { keysToTake, typedKeys } from '../call/call-keys.js';
@@ -8,22 +9,25 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { unbound } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-/** The longest time that a call waits for the module while the application starts, in milliseconds. */
+/** The longest time that a locked call made during startup waits for `LockModule` to be ready. */
 const MAX_START_WAIT = 30_000;
 
-/** Marks a real host. The mock of a test has functions as properties, never `true`. */
+/** This property is `true` on a real `LockHost`, which tells it from a test's automatic mock, whose properties are all functions. */
 export const IS_HOST = Symbol.for('nestjs-distributed-lock:is-host');
 
 /**
- * Runs the locked methods of one application. Nest injects it into every object with locked methods, so that several
- * applications in one process stay apart.
+ * Runs the locked methods of one application. Nest injects it into every object with locked methods, so that several applications in one
+ * process stay apart.
  *
- * It has no dependencies, so it can be injected into everything, even into a service that the options of `LockModule` are made
- * from. The module binds the runtime when it is ready. Calls that come earlier wait for it.
+ * The host has no dependencies, so it can be injected into everything, even into a service that the options of `LockModule` are made from.
+ * Once `LockModule` is ready, it passes the runtime to `bind`. Calls that come earlier wait until then.
  */
 export class LockHost {
   readonly [IS_HOST] = true;
-  /** The module's default. Until that is known, a call takes a key in both ways. */
+  /**
+   * The module's default for the option `normalize`. It is true until the module is ready, so that an early call locks both the written and
+   * the normalized spelling of its key.
+   */
   normalize = true;
   private runtime: Pick<LockRuntime, 'run'> | undefined;
   private readonly waiting = new Set<() => void>();
@@ -63,12 +67,12 @@ export class LockHost {
   }
 }
 
-/** The injection token of {@link LockHost}. A class, because the mocker in Nest's documentation mocks nothing else. */
+/** The injection token of {@link LockHost}. It is a class, because the `useMocker` example in Nest's documentation mocks only classes. */
 export const LOCK_HOST = processGlobal<new () => object>('host-token', () => class LockHostToken {});
 
 /**
- * The property of an object that has its host. A symbol can't collide with a member. Nest prints its text when it finds no host to
- * inject, so the text says how to provide one.
+ * The property into which Nest injects the {@link LockHost} of an object with locked methods. A symbol can't collide with the object's own
+ * members. Nest prints the symbol's text when it finds no host to inject, so the text says how to provide one.
  */
 export const HOST = Symbol.for(`LockHost, which methods with @DistributedLock need. Add one line:
 
@@ -83,7 +87,10 @@ Import the last three from 'nestjs-distributed-lock/testing'.
 /** What runs the locked methods of an object: a {@link LockHost}, or its replacement in a test. */
 export type Host = Pick<LockHost, 'run' | 'normalize'>;
 
-/** Runs methods without their locks. It refuses the keys that a real host refuses, and `assertLocked` and `afterCommit` work as with that. */
+/**
+ * The host for unit tests, which runs methods without their locks. It throws for the same invalid keys as a real host, and `assertLocked`
+ * and `afterCommit` work as usual.
+ */
 export const UNLOCKED: Host = {
   normalize: true,
   run: async (call, work) => {
@@ -93,14 +100,17 @@ export const UNLOCKED: Host = {
   },
 };
 
-/** The host of objects that have none. Only tests set it. */
+/** The host for objects that got none injected. Only tests set it, through `withoutLocksByDefault()`. */
 const fallback = processGlobal<{ host?: Host }>('fallback-host', () => ({}));
 
 export function setFallbackHost(host: Host): void {
   fallback.host = host;
 }
 
-/** Lets Nest inject the host into a property. A module without one fails to start, unless there is a fallback. */
+/**
+ * Lets Nest inject the host into a property. An application without `LockModule` then fails to start, unless a test has set a fallback
+ * host.
+ */
 export function injectHost(prototype: object, property: symbol): void {
   Inject(LOCK_HOST)(prototype, property);
   if (fallback.host !== undefined) Optional()(prototype, property);
@@ -116,7 +126,11 @@ export function setHost(instance: object, host: Host): void {
   Object.defineProperty(instance, HOST, { value: host, configurable: true, writable: true });
 }
 
-/** @throws {LockConfigurationError} the object has no host, or not yet. */
+/**
+ * Returns the host that runs an object's locked methods.
+ *
+ * @throws {LockConfigurationError} Nest has not injected a host into the object, or not yet.
+ */
 export function hostOf(instance: object | undefined, label: string): Host {
   // oxlint-disable-next-line typescript/no-unnecessary-type-assertion -- `object` has no such key
   const host = (instance as { readonly [HOST]?: Host } | undefined)?.[HOST];

@@ -2,16 +2,16 @@
 import type { LockOptions } from '../../contracts/options/lock-options.js';
 import { injectHost, HOST, type Host, setHost, type LockHost, IS_HOST, UNLOCKED } from './lock-host.js';
 
-/** A locked method, for the checks when the application starts. */
+/** Describes a locked method for the checks at startup. */
 export interface LockedMethod {
   /** For example `StockService.decrease`. */
   readonly label: string;
   readonly propertyKey: string | symbol;
-  /** The first segments of its keys that are the same at every call. */
+  /** The first segments of the method's keys, such as `stock` for `stock:<id>`. A first segment with a placeholder is left out. */
   readonly resources: readonly string[];
-  /** Its keys as written. Undefined for a function. */
+  /** The method's key templates as written. Undefined if the key is a function. */
   readonly template?: string | undefined;
-  /** The function that makes its keys. Undefined for templates. */
+  /** The function that builds the method's keys. Undefined if the keys are templates. */
   readonly keyFunction?: object | undefined;
   readonly options: Omit<LockOptions, 'whenBusy'>;
   /** The options as the user wrote them, with or without units. */
@@ -22,7 +22,10 @@ export interface LockedMethod {
 /** A method or route, with all its locks. */
 export type LockedPlace = readonly [label: string, locks: readonly LockedMethod[]];
 
-/** In the metadata of the class, not in a variable: the package may be loaded twice, as CommonJS and as ESM. */
+/**
+ * The metadata key of a class's locked methods. They are stored on the class and not in a variable, because the package may be loaded
+ * twice, as CommonJS and as ESM.
+ */
 const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
 
 /** Records a locked method of a class, and lets Nest inject the host into the objects of the class. */
@@ -30,11 +33,12 @@ export function addLockedMethod(prototype: object, method: LockedMethod): void {
   const owner = prototype.constructor;
   Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
   injectHost(prototype, HOST);
-  // Nest assigns the property. The setter hides it from code that inspects, spreads or compares the object.
+  // Nest injects the host by assigning this property. The setter makes it non-enumerable, which hides it from code that inspects, spreads
+  // or compares the object.
   Object.defineProperty(prototype, HOST, {
     configurable: true,
     set(this: object, host: Host) {
-      // The mock of a host would never run the method.
+      // A test may inject an automatic mock, which would never run the method. The method then runs without its lock instead.
       setHost(this, (host as Partial<LockHost>)[IS_HOST] === true ? host : UNLOCKED);
     },
   });

@@ -1,3 +1,4 @@
+/** Compiles a decorator's key, such as `'stock:<id>'`, once per method, and builds the actual keys from the arguments of each call. */
 import { types } from 'node:util';
 import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error.js';
 import {
@@ -15,9 +16,9 @@ import type { NamedParameter } from './parameter-names.js';
 
 /** The key of one method, compiled when its class is defined, and resolved at every call. */
 export interface MethodKey {
-  /** The templates as written. Undefined for a function. */
+  /** The key templates as written. Undefined if the key is a function. */
   readonly template: string | undefined;
-  /** The first segments that are the same at every call. */
+  /** The first segments of the keys, such as `stock` for `stock:<id>`. A first segment with a placeholder is left out. */
   readonly resources: readonly string[];
   /**
    * @param normalizes - whether all spellings of a value must be one lock
@@ -26,7 +27,11 @@ export interface MethodKey {
   resolve(self: object, args: readonly unknown[], normalizes?: boolean): readonly string[];
 }
 
-/** @throws {LockConfigurationError} the key is empty, or a template does not fit the method. */
+/**
+ * Compiles the first argument of `@DistributedLock`: a template, a list of templates, or a function.
+ *
+ * @throws {LockConfigurationError} the key is empty, or a template does not fit the method.
+ */
 export function compileKey(key: LockKey, owner: TemplateOwner): MethodKey {
   if (typeof key === 'function') return keyOfFunction(key, owner);
   const sources: readonly unknown[] = typeof key === 'string' ? [key] : Array.isArray(key) ? key : [];
@@ -50,8 +55,9 @@ export function compileKey(key: LockKey, owner: TemplateOwner): MethodKey {
 }
 
 /**
- * Whether the text of a key may not show that it has an unusual spelling of a value: `invoice:2027-042` could be a date, and `Acme:stock`
- * could begin with a name. A call then takes the key with the plain value, too. It keeps the typed one, which a function would make.
+ * Whether a template makes keys in which normalization can't recognize the value. With `invoice:2027-<n>`, the key `invoice:2027-042` could
+ * be a date, and with `<tenant>:stock`, `Acme:stock` could begin with a fixed name. A call then locks a second key with the normalized
+ * value. It still locks the key as written, because a key function would produce that spelling.
  */
 function hidesValue(source: string): boolean {
   return /(?<!:)<|>[^:]/.test(source) && !/^<[^<>]*>$/.test(source);
@@ -76,7 +82,7 @@ function keyOfFunction(key: LockKeyFunction, { label }: TemplateOwner): MethodKe
         throw new LockKeyError(
           `The key function of ${label} returned an empty list, so nothing would be locked.`,
         );
-      // A promise is refused below, and its rejection would end the process.
+      // An async key function makes `checkedKey` throw below. If its promise then rejected unhandled, the process would end.
       for (const each of keys)
         if (typeof each === 'object' && types.isPromise(each)) each.catch(() => undefined);
       const gap = keys === result ? keys.findIndex((each) => !each) : -1;
@@ -121,9 +127,13 @@ function checkedKey(key: unknown, label: string): string {
 export interface KeyTemplate {
   /** As written, for example `stock:<id>`. */
   readonly source: string;
-  /** The first segment where it is the same at every call. */
+  /** The first segment of the template, such as `stock`. Undefined if that segment contains a placeholder. */
   readonly resource: string | undefined;
-  /** @throws {LockKeyError} a placeholder has no value that can stand in a key. */
+  /**
+   * Fills in the placeholders. `spell` transforms each value first.
+   *
+   * @throws {LockKeyError} a placeholder has no value that can be used in a key.
+   */
   resolve(self: object, args: readonly unknown[], spell?: (value: string) => string): string;
 }
 
@@ -132,8 +142,8 @@ export interface TemplateOwner {
   /** For example `StockService.decrease`. */
   readonly label: string;
   /**
-   * Undefined where the source can't be read. 'properties' where placeholders name properties of the only argument, a
-   * request.
+   * The method's parameters, or undefined if its source can't be read. The value 'properties' is for the interceptor, whose placeholders
+   * name properties of the HTTP request.
    */
   readonly parameters: readonly NamedParameter[] | 'properties' | undefined;
 }
@@ -148,7 +158,7 @@ interface Placeholder {
 const PLACEHOLDER = /<([^<>]*)>/g;
 const SEGMENT_OF_PATH = /^(?:[\p{ID_Start}$_][\p{ID_Continue}$\u200c\u200d]*|\d+)$/u;
 
-/** With hyphens, for names of headers. */
+/** One part of a placeholder's path into an HTTP request. Hyphens are allowed for the names of headers, as in `<headers.x-tenant>`. */
 const SEGMENT_IN_REQUEST = /^[\p{ID_Start}$_\d][\p{ID_Continue}$-]*$/u;
 
 /**
@@ -196,7 +206,7 @@ function checkLiterals(literals: readonly string[], source: string, owner: Templ
     throw malformed(source, owner, 'has a "<" or ">" without its partner', 'Write a placeholder as <id>.');
   }
   if (/[{}]/.test(text)) {
-    // Else 'stock:{id}' would be one lock for all calls.
+    // Braces throw, because 'stock:{id}' would silently be one lock for all calls.
     throw malformed(
       source,
       owner,
@@ -205,7 +215,7 @@ function checkLiterals(literals: readonly string[], source: string, owner: Templ
     );
   }
   if (literals.slice(1, -1).some((between) => !between.includes(':'))) {
-    // '<a>-<b>' would be the same for '1-2' and '3' as for '1' and '2-3'.
+    // '<a>-<b>' would give the same key for the values '1-2' and '3' as for '1' and '2-3'.
     throw malformed(
       source,
       owner,
@@ -213,7 +223,7 @@ function checkLiterals(literals: readonly string[], source: string, owner: Templ
       "Put a ':' between them, as in 'stock:<warehouse>:<id>'.",
     );
   }
-  // A placeholder is never empty, so any character stands for it here.
+  // A placeholder's value is never empty, so '0' can stand in for each value in these checks.
   if (literals.join('0').split(':').includes('')) {
     throw malformed(source, owner, 'has an empty segment', "Write segments as in 'stock:<id>'.");
   }
@@ -334,7 +344,8 @@ function valueOf(
     value = (value as Record<string, unknown>)[property];
     if (value === undefined) spelling = otherSpelling(parent, property);
   }
-  // The `id` of an ObjectId is its bytes. That of a populated Mongoose document is the hex text, and both must be one lock.
+  // In `<order.customer.id>`, `customer` may be an ObjectId, whose `id` is its bytes, or a populated Mongoose document, whose `id` is the
+  // hex text. Both must give the same lock.
   const segment = segmentOf(value) ?? (placeholder.path.at(-1) === 'id' ? hexOfObjectId(parent) : undefined);
   if (segment !== undefined) return segment;
   const reason =
@@ -347,7 +358,7 @@ function valueOf(
   );
 }
 
-/** Undefined for a value that can't stand in a key. */
+/** The text of a value in a key. Undefined for a value that can't be used in a key, such as an empty string or a plain object. */
 function segmentOf(value: unknown): string | undefined {
   switch (typeof value) {
     case 'string':
@@ -373,7 +384,7 @@ function describe(value: unknown): string {
 
 const ID_NAMES = ['_id', 'id'];
 
-/** Advises a placeholder that works for this call: the id of an entity, or the id by its other name. */
+/** Suggests a placeholder that would work for this call: `<order.id>` for an entity in `<order>`, or `_id` where `id` is missing. */
 function otherId({ text, from, path }: Placeholder, value: unknown, parent: unknown): string | undefined {
   const idOf = (object: unknown, name: string): string | undefined => {
     if (typeof object !== 'object' || object === null) return undefined;
@@ -391,8 +402,8 @@ function otherId({ text, from, path }: Placeholder, value: unknown, parent: unkn
 }
 
 /**
- * Finds `productId` or `product_id` for a missing `productID`. It names only a spelling of the template's own word, because the
- * names in a row or a request can be users' data. No getter runs.
+ * Suggests `productId` or `product_id` if the template's `productID` is missing. The advice names only another spelling of the template's
+ * own word, because the property names of a row or a request can be personal data. No getter runs.
  */
 function otherSpelling(object: unknown, wanted: string): string | undefined {
   if (typeof object !== 'object' || object === null) return undefined;
@@ -408,7 +419,7 @@ function otherSpelling(object: unknown, wanted: string): string | undefined {
 
 function nextStep({ from, text }: Placeholder, value: unknown, { parameters }: TemplateOwner): string {
   const isObject = typeof value === 'object' && value !== null;
-  // A key function gets only the arguments.
+  // The advice for `<this.…>` can't be a key function, because a key function gets only the arguments, and not the instance.
   if (from === 'this' && value === undefined) return 'Set the property before the call.';
   if (from === 'this' && isObject) return 'Name a property or a getter that has its id as text.';
   if (value === undefined && parameters === 'properties') {

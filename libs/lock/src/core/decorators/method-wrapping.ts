@@ -5,8 +5,9 @@ import { rejectLazyResult } from '../execution/lock-executor.js';
 export type Method = (this: unknown, ...args: unknown[]) => unknown;
 
 /**
- * The compiler puts the wrapper on the prototype only after the last decorator. But some decorators read `target[key]`, to give it
- * a guard's roles or to subscribe it. Above the lock, they would get a method that is no longer in use.
+ * Installs the wrapper in the descriptor, and also on the prototype at once. The compiler would update the prototype only after the last
+ * decorator. But some decorators read `target[key]`, to attach a guard's roles or to subscribe the method. If such a decorator stood above
+ * the lock, it would get the unwrapped method, which is no longer in use.
  */
 export function replaceMethod(
   target: object,
@@ -25,7 +26,7 @@ export function labelOf(target: object, propertyKey: string | symbol): string {
 
 export const ASYNC_FUNCTION = Object.getPrototypeOf(async () => {}) as object;
 
-/** The classes of `function*` and `async function*`, which have no name of their own. */
+/** The constructors of `function*` and `async function*`, which are not available as globals. */
 const GENERATORS = [function* () {}, async function* () {}].map(({ constructor }) => constructor);
 
 export function lockableMethod(
@@ -60,19 +61,20 @@ export function lockableMethod(
 export function promised(result: unknown, label: string): Promise<unknown> {
   if (typeof (result as PromiseLike<unknown> | null | undefined)?.then === 'function')
     return result as Promise<unknown>;
-  // An Observable has its own advice.
+  // An Observable or a generator gets a more specific error than the one below.
   rejectLazyResult(result, label);
   throw new LockConfigurationError(
     `${label} returned no promise, so the end of its work is unknown. The method itself has run. Make it async.`,
   );
 }
 
-/** Properties that every function has of its own. */
+/** These properties belong to each function itself, so they are not copied to the wrapper. */
 const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller']);
 
 /**
- * Copies name, length, own properties and Reflect metadata, so that `@Get`, `@Cron`, `@OnEvent` or guards below find what they
- * left on the method. That includes inherited metadata, because the wrapper of `@toss/nestjs-aop` has the method as its prototype.
+ * Copies a method's name, length, own properties and Reflect metadata to its wrapper, so that Nest finds what `@Get`, `@Cron`, `@OnEvent`
+ * or guards below the lock have stored on the method. Inherited metadata is copied too, because the wrapper of `@toss/nestjs-aop` has the
+ * method as its prototype.
  */
 export function copyFunctionMetadata(from: object, to: object): void {
   for (const key of Reflect.ownKeys(from)) {

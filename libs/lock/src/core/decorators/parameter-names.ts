@@ -1,3 +1,4 @@
+/** Parses the source of a method to find its parameter names, because JavaScript has no reflection for them. */
 import { types } from 'node:util';
 import {
   parse,
@@ -13,16 +14,16 @@ export interface NamedParameter {
   readonly index: number;
   /** Not empty where the parameter is destructured: `{ item: { sku } }` names `sku` at `['item', 'sku']`. */
   readonly path: readonly string[];
-  /** The name stands for the list of all arguments from `index` on. */
+  /** True for a rest parameter, whose name stands for the list of all arguments from `index` on. */
   readonly rest: boolean;
 }
 
 /**
- * The names that a method's parameters have in its source, or undefined where no source can be read.
+ * Reads the names of a method's parameters from its source, so that a key template can say `<id>`. Undefined if no source can be read.
  *
- * Another decorator below may have replaced the method. Its wrapper has other parameters, or its source is `[native code]`, so the
- * names are then read from the *class*. Otherwise the method's own source is enough, and parsing a class takes milliseconds. A method
- * whose name is computed, and a class that was compiled to a function, also fall back to the method's source.
+ * A decorator below the lock may have replaced the method. That decorator's wrapper has other parameters, or its source is `[native code]`,
+ * so the names are then read from the source of the *class*. Otherwise the method's own source is used, because parsing a class takes
+ * milliseconds. The method's source is also the fallback if its name is computed, or if the class was compiled to a function.
  */
 export function parameterNames(
   target: object,
@@ -40,14 +41,17 @@ export function parameterNames(
   return node?.params.flatMap((parameter, index) => namesIn(parameter, index, []));
 }
 
-/** A wrapper may have the method's name, but its source begins with another, or is not that of the class. */
+/**
+ * Whether a function is the method as the class declares it, and not a decorator's wrapper. A wrapper may have the method's `name`, but its
+ * source begins with another name, or is not a part of the class's source.
+ */
 function isDeclaredBy(owner: object, name: string, method: object): boolean {
   if (types.isProxy(method)) return false;
   const source = sourceOf(method);
   return /^(?:async\s+)?([\w$]+)\s*\(/.exec(source)?.[1] === name && sourceOf(owner).includes(source);
 }
 
-/** The parameters of a method in the source of its class. Undefined where it isn't there. */
+/** The parameters of a method, read from the source of its class. Undefined if the method can't be found in that source. */
 export function parametersInClass(
   target: object,
   propertyKey: string | symbol,
@@ -57,14 +61,14 @@ export function parametersInClass(
   return findInClass(owner, propertyKey, false)?.params;
 }
 
-/** A method without its body, which would take much memory. */
+/** A parsed method without its body, which would take much memory in the cache. */
 interface Signature {
   readonly name: string | undefined;
   readonly isStatic: boolean;
   readonly params: readonly Pattern[];
 }
 
-/** By class, because each placeholder asks, and parsing 1,600 lines takes over 10 ms. */
+/** Caches the parsed methods of each class, because each placeholder looks them up, and parsing 1,600 lines takes over 10 ms. */
 const signatures = new WeakMap<object, readonly Signature[]>();
 
 function findInClass(owner: object, name: string, isStatic: boolean): Signature | undefined {
@@ -88,8 +92,9 @@ function nameOf({ key, computed }: MethodDefinition): string | undefined {
 
 function findInFunction(method: object): FunctionNode | undefined {
   const source = sourceOf(method);
-  // The body is most of the work. If the first `) {` is not its start, as in a default value, the shortened method doesn't parse.
-  // A bound function must not parse, although its source looks like a method without parameters.
+  // The body is cut off, because parsing it is most of the work. If the first `) {` is not the start of the body, as in a default value,
+  // the shortened source doesn't parse, and the whole source is tried. A bound function is not shortened, because it would then parse as a
+  // method without parameters.
   const withoutBody = source.endsWith('[native code] }') ? source : source.replace(/\)\s*\{[^]*/, ') {}');
   const expression =
     parseExpression(`{ ${withoutBody} }`) ?? parseExpression(source) ?? parseExpression(`{ ${source} }`);
@@ -102,7 +107,7 @@ function findInFunction(method: object): FunctionNode | undefined {
     : undefined;
 }
 
-/** `toString` of the prototype: a class may have a static method of that name. */
+/** Avoids `value.toString()`, because a class may have a static method of that name. */
 function sourceOf(value: object): string {
   return Function.prototype.toString.call(value);
 }
@@ -113,7 +118,7 @@ function parseExpression(source: string): Expression | undefined {
       ecmaVersion: 'latest',
       // A class inside another may use the outer one's private names, which its own source does not declare.
       checkPrivateFields: false,
-      // For `import.meta`
+      // Lets the parser accept `import.meta` in a method's source.
       allowImportExportEverywhere: true,
     });
     const [statement] = program.body;

@@ -1,7 +1,8 @@
 /**
- * A handler's lower lock decorator runs inside the lock of the upper one, where an event is an ordinary call with a short wait.
+ * A startup check for event handlers with several `@DistributedLock` decorators. A lower decorator runs inside the lock of the upper one,
+ * so it is an ordinary nested call with a short wait, and can drop the event.
  *
- * While a lower decorator waits, the upper lock stays held, and the handler starts even if that lock was lost.
+ * While a lower decorator waits, the upper lock stays held, and the handler starts even if that upper lock was lost.
  */
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -9,14 +10,17 @@ import { lockedMethodsOf } from './locked-method-registry.js';
 import { type LockedMethod } from './locked-method-registry.js';
 import { EVENT_WAIT_MS, limitsWait } from '../features/events/event-waits.js';
 
-/** @throws {LockConfigurationError} a handler's lower lock gives up sooner than the top one, although its decorator doesn't ask for that. */
+/**
+ * @throws {LockConfigurationError} a handler's lower lock would time out sooner than the top one, although its options don't limit the
+ *   wait.
+ */
 export function checkLowerLocks(
   owner: object,
   handlers: ReadonlySet<LockedMethod>,
   defaults: LockDefaults | undefined,
 ): void {
   const { waitTime, normalize } = resolveLockOptions({}, defaults);
-  // A class lists the lowest decorator first.
+  // Decorators run from the bottom up, so the list has each method's lowest decorator first.
   const locks = lockedMethodsOf(owner).filter((lock) => handlers.has(lock));
   const impatient = locks.find((lower, index) => {
     const { propertyKey, template, options } = lower;
@@ -41,7 +45,7 @@ export function checkLowerLocks(
   );
 }
 
-/** Whether two decorators take the same locks by one key function. Another strategy would be another lock. */
+/** Whether two decorators take the same locks, because they have the same key function and the same strategy. */
 function repeatsFunction({ keyFunction, options }: LockedMethod, upper: LockedMethod): boolean {
   return (
     keyFunction !== undefined &&

@@ -1,6 +1,6 @@
 /**
- * What the calls of this process did lately, for `LockService.list` and the live page. `LockTracker` writes it, and
- * `observe/watch/process-report.ts` reads it. Read `CallHistory` first, then `TemplateHistory` and `ContendedKey`.
+ * Statistics of this process's recent locked calls, for `LockService.list` and the dashboard. `LockTracker` writes them, and
+ * `observe/watch/process-report.ts` reads them. Read `CallHistory` first, then `TemplateHistory` and `ContendedKey`.
  */
 import { HttpException } from '@nestjs/common';
 import type { JobOutcome } from '../../contracts/job-record.js';
@@ -13,54 +13,59 @@ import { errorFacts, errorText } from './error-summary.js';
 import type { HoldingCall, PoolWait } from '../call/holding-call.js';
 import type { KeyRequest } from '../call/call-spec.js';
 
-/** Milliseconds of one step of {@link Activity}. */
+/** The length of one time bucket of {@link Activity}, in milliseconds. */
 export const STEP = 10_000;
 export const STEPS = 90;
 /** The time that the history covers (milliseconds). */
 export const FIFTEEN_MINUTES = STEP * STEPS;
 
-/** How long a call that was turned away counts as waiting (milliseconds). */
+/** For this long, a call that was rejected because its lock was busy still counts as waiting for that lock. */
 export const RECENT = 60_000;
 
-/** From this number of rows on, only templates of methods get their own. All others share one. */
+/**
+ * The history has one row per key template. From this number of rows on, only the templates of decorated methods get a new row, and all
+ * other keys share one row.
+ */
 const MAX_TEMPLATES = 100;
-/** Maximum number of these rows for keys without a colon, such as UUIDs: millions of them would hide the templates. */
+/**
+ * The maximum number of rows for keys without a colon, such as UUIDs. Each such key is its own row, and millions would hide the templates.
+ */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
-/** Maximum number of older contended keys that stay because they may be stuck, about 3 KB each. */
+/** The maximum number of older contended keys that are kept because their holders may be stuck. Each takes about 3 KB. */
 const MAX_STILL_REFUSED = 1_000;
-/** A longer wait counts as contention (milliseconds). */
+/** A call that waits longer than this for its lock counts as contention. */
 const CONTENDED_WAIT = 10;
 const MAX_TURNED_AWAY = 64;
 const MAX_LOSSES = 32;
 const MAX_FAILED_RUNS = 64;
 
-/** The label of leaders, which hold their lock as long as they can. */
+/** The label of every leader's locked call. It tells leaders apart from other calls, because they hold their lock as long as they can. */
 export const LEADER = 'LockService.lead';
 
-/** How the run of a job has ended. `interrupted`: it lost its lock. */
+/** How the run of a job has ended. `interrupted` means that the run lost its lock. */
 export type RunEnding = Exclude<JobOutcome, 'running'>;
 
-/** Something that happened to a key. */
+/** A finished hold of a key, a failed wait for it, or a skipped run of a job. */
 export interface PastCall {
   readonly key: string;
   readonly label: string;
   readonly from: number;
   readonly to: number;
-  /** The end of its `holdAtLeast`. */
+  /** When the call's `holdAtLeast` ends, until which the key stays blocked. */
   readonly closedUntil?: number;
   readonly poolWait?: PoolWait | undefined;
-  /** Of a loss: whether the lock was released by force. */
+  /** Only for a lost lock: whether the lock was released by force. */
   readonly isForced?: boolean;
-  /** Of a job whose method ran. */
+  /** Only for a job whose method ran: how the run ended. */
   readonly outcome?: RunEnding;
-  /** Of a job that threw: the class and code. */
+  /** Only for a job that threw: the class and code of the error. */
   readonly error?: string;
-  /** Of a call that waited in vain: the locks that it held meanwhile. Undefined for a non-waiting call. */
+  /** Only for a call whose wait timed out: the other keys that were held around the call meanwhile. Undefined with `waitTime: 0`. */
   readonly held?: readonly string[];
 }
 
-/** One call and one lock. Times are of `performance.now()`. */
+/** What the history needs to know about one call's wait for and hold of one key. Times are by `performance.now()`. */
 interface TimedCall {
   readonly facts: KeyRequest;
   readonly template: TemplateHistory;
@@ -70,7 +75,7 @@ interface TimedCall {
   readonly work?: Pick<HoldingCall, 'hasFailed' | 'failure' | 'poolWait'>;
 }
 
-/** What a template takes from its first call. */
+/** The data that a {@link TemplateHistory} copies from the first call with its template. */
 interface TemplateFacts {
   readonly event: LockEvent;
   readonly request: Pick<LockRequest, 'limit'>;
@@ -78,8 +83,9 @@ interface TemplateFacts {
 }
 
 /**
- * What a strategy's calls did here, in buffers of fixed size: a million keys need no more. Only an {@link Activity} forgets after
- * 15 minutes. A {@link Ring} and {@link Durations} keep older calls until newer ones push them out.
+ * The recent calls of one strategy in this process. All buffers have a fixed size, so even a million keys need no more memory. Only an
+ * {@link Activity} drops data after 15 minutes. A {@link RingBuffer} and {@link Durations} keep older calls until newer calls push them
+ * out.
  */
 export class CallHistory {
   readonly templates = new Map<string, TemplateHistory>();
@@ -87,11 +93,14 @@ export class CallHistory {
   readonly losses = new Ring<PastCall>(MAX_LOSSES);
   /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
-  /** The latest of those, without a pause of a minute between two. A survey that reaches the store ends them, too. */
+  /**
+   * The latest series of calls that got a `LockUnavailableError`, with no gap of a minute between two of them. The series ends when a call
+   * gets a lock, or when a cluster snapshot reaches the store.
+   */
   outage: { readonly from: number; to: number; calls: number } | undefined;
-  /** All calls that got one. */
+  /** Counts all calls that got a `LockUnavailableError`. */
   readonly unavailable = new Activity();
-  /** An error also ends the calls around its own, and is counted once. */
+  /** The errors that `unavailable` has counted. The error of a nested call also fails the outer calls, but must be counted only once. */
   private readonly counted = new WeakSet<Error>();
   private singleKeys = 0;
 
@@ -128,7 +137,7 @@ export class CallHistory {
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
     const { failure, poolWait } = call.work ?? {};
-    // The lock of another store may be granted, and its transaction then get no connection.
+    // A call may get its lock from one store, such as Redis, and then get no database connection for its transaction.
     if (failure?.error instanceof LockUnavailableError) this.count(failure.error, now);
     const error = outcome && failure && errorText(errorFacts(failure.error));
     const run = { key, label, from: takenAt, to: now, closedUntil, outcome, error, poolWait };
@@ -146,7 +155,8 @@ export class CallHistory {
     const held = call.facts.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
-    // Another server may win each run of a job, and a `holdAtLeast` like this call's keeps a lock on purpose.
+    // Being rejected is no sign of trouble for a job, because another server may win each run. For other calls, the time of their own
+    // `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
     if (call.facts.call.options.whenBusy !== 'skip')
       contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
   }
@@ -167,7 +177,7 @@ export class CallHistory {
     this.counted.add(error);
   }
 
-  /** A job was skipped without a call for its key, because another server has claimed its tick. */
+  /** Records that a job was skipped without requesting its key, because another server has claimed the tick. */
   skipped(event: LockEvent): void {
     const { key, label } = event;
     const now = performance.now();
@@ -176,7 +186,10 @@ export class CallHistory {
   }
 }
 
-/** The error of a call that is no job is its caller's answer, such as a route's 409. No log has it. */
+/**
+ * How a call with `whenBusy: 'skip'` has ended. If a call that is no job throws, such as a route that responds with 409, the error is just
+ * the response to its caller and is in no log. So such a call has no outcome.
+ */
 function outcomeOf({ work, facts }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
   if (isLost) return 'interrupted';
@@ -184,7 +197,10 @@ function outcomeOf({ work, facts }: TimedCall, isLost: boolean): RunEnding | und
   return (facts.call.isJob ?? !(work.failure?.error instanceof HttpException)) ? 'failed' : undefined;
 }
 
-/** The key as it stands on the method. Keys of `LockService` have none: `stock:7` counts as `stock:<…>`, `user-7` as `user-<…>`. */
+/**
+ * The template by which keys are grouped, such as `stock:<id>` from the decorator. Keys of `LockService` have no template, so one is
+ * derived: `stock:7` becomes `stock:<…>`, and `user-7` becomes `user-<…>`.
+ */
 export function templateOf({ key, template }: { readonly key: string; readonly template?: string }): string {
   if (template !== undefined) return template;
   const resource = resourceOf(key);
@@ -193,12 +209,12 @@ export function templateOf({ key, template }: { readonly key: string; readonly t
   return end < 0 ? key : `${key.slice(0, end + 1)}<…>`;
 }
 
-/** Fifteen minutes in steps of ten seconds. */
+/** Counts the granted and rejected calls of the last fifteen minutes, and their waiting time, in steps of ten seconds. */
 export class Activity {
-  // No typed arrays: creating one takes microseconds, and new keys come all the time.
+  // These are plain arrays, because creating a typed array takes microseconds, and new keys appear all the time.
   private readonly takenIn = new Array<number>(STEPS).fill(0);
   private readonly refusedIn = new Array<number>(STEPS).fill(0);
-  /** Milliseconds that calls waited. */
+  /** For each step, the total milliseconds that calls waited. */
   private readonly waitedIn = new Array<number>(STEPS).fill(0);
   private step = Math.floor(performance.now() / STEP);
 
@@ -212,13 +228,16 @@ export class Activity {
     this.waited(startedAt, now);
   }
 
-  /** How many calls were refused in the last minute. */
+  /** How many calls got no lock in the last minute. */
   recentRefusals(now: number): number {
     const steps = this.steps(now).turnedAway.slice(-RECENT / STEP);
     return steps.reduce((total, calls) => total + calls, 0);
   }
 
-  /** The oldest step first; empty when all are 0. `waited` is how many calls waited at one time, on average. */
+  /**
+   * The values of all steps, the oldest first. A list is empty if all its values are 0. `waited` is the average number of calls that were
+   * waiting at the same time.
+   */
   steps(now: number): Readonly<Record<'taken' | 'waited' | 'turnedAway', readonly number[]>> {
     const first = (this.goTo(now) + 1) % STEPS;
     const inOrder = (steps: readonly number[]): number[] =>
@@ -240,7 +259,7 @@ export class Activity {
     }
   }
 
-  /** Returns the index of the current step. The steps since the last call were empty, so it sets them to 0. */
+  /** Returns the index of the current step. The steps that have passed since the last update had no calls, so they are reset to 0. */
   private goTo(now: number): number {
     const step = Math.floor(now / STEP);
     for (let past = Math.max(this.step + 1, step - STEPS + 1); past <= step; past += 1) {
@@ -252,22 +271,22 @@ export class Activity {
   }
 }
 
-/** All keys of one template. The options of its first call count for all of its calls. */
+/** The statistics of all keys with one template, such as `stock:<id>`. The options of the first call are assumed for all later calls. */
 export class TemplateHistory extends Activity {
   readonly waits = new Durations();
   readonly holds = new Durations();
   readonly past = new Ring<PastCall>(MAX_REMEMBERED_CALLS);
-  /** When a job was skipped. */
+  /** The recent times at which a job with this template was skipped. */
   readonly skips = new Ring<PastCall>(MAX_REMEMBERED_CALLS);
-  /** The runs of a job that failed or were interrupted. A frequent job soon pushes them out of `past`. */
+  /** The runs of a job that failed or were interrupted. They are kept separately, because a frequent job soon pushes them out of `past`. */
   readonly failedRuns = new Ring<PastCall>(MAX_FAILED_RUNS);
   lastSuccess: PastCall | undefined;
-  /** Calls that hold a lock now. */
+  /** The number of calls that currently hold a lock with this template. */
   holding = 0;
   readonly limit: number;
-  /** Whether its calls skip their work when the lock is busy. */
+  /** Whether the calls skip their work when the lock is busy (`whenBusy: 'skip'`). */
   readonly isJob: boolean;
-  /** Whether its holder is a leader. */
+  /** Whether the lock is that of a leader election. */
   readonly isLed: boolean;
   readonly label: string;
 
@@ -280,22 +299,28 @@ export class TemplateHistory extends Activity {
   }
 }
 
-/** How many calls may hold a lock together. It is 1 for readers (`shared`), whose number has no limit. */
+/** How many calls may hold a lock together, for the statistics. A `shared` lock, which has no limit, counts as 1. */
 export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
   return limit === Infinity ? 1 : limit;
 }
 
-/** One key that calls waited for. */
+/** The statistics of one key that calls have had to wait for. */
 export class ContendedKey extends Activity {
   readonly template: string;
   readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
-  /** When a call of this process last released it as its only holder. Each present holder has come since. */
+  /** When a call of this process last released the key as its exclusive holder. Any current holder must have got the key since then. */
   freedAt = -Infinity;
-  /** When a call of this process last released it. */
+  /** When a call of this process last released the key. */
   servedAt = -Infinity;
-  /** The refusals since a call was served. A minute without any ends them, because the lock may have been free meanwhile. */
+  /**
+   * The period in which all calls of this process for the key were rejected. A minute without a rejection ends the period, because the lock
+   * may have been free meanwhile.
+   */
   private refusals: { readonly from: number; to: number } | undefined;
-  /** When a call was last refused, unless this process has released the lock as its only holder since. That holder may be stuck. */
+  /**
+   * When a call for the key was last rejected, which may mean that the holder is stuck. Reset when a call of this process releases the key
+   * as its exclusive holder.
+   */
   openRefusalAt = -Infinity;
 
   constructor(event: LockEvent) {
@@ -314,13 +339,20 @@ export class ContendedKey extends Activity {
     this.refusals = undefined;
   }
 
-  /** @param excused - milliseconds at the start of the refusals that don't count */
+  /**
+   * Begins or extends the period of rejections.
+   *
+   * @param excused - milliseconds at the beginning of a new period that don't count
+   */
   missed(startedAt: number, excused: number, now: number): void {
     if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT) this.refusals.to = now;
     else this.refusals = { from: Math.max(startedAt, this.servedAt) + excused, to: now };
   }
 
-  /** For how many milliseconds this process has had all its calls refused. Since the last refusal, the lock may have been free. */
+  /**
+   * For how many milliseconds all calls of this process for the key have been rejected. The time after the last rejection doesn't count,
+   * because the lock may have been free since then.
+   */
   refusedFor(now: number): number {
     const { refusals } = this;
     return refusals !== undefined && now - refusals.to < RECENT
@@ -329,9 +361,12 @@ export class ContendedKey extends Activity {
   }
 }
 
-/** Keys that calls waited for: the last 200 to 400, and older ones with an open refusal in the last minute. */
+/**
+ * The keys that calls have had to wait for: the latest 200 to 400, and older keys whose holders may be stuck, because a call was rejected
+ * in the last minute.
+ */
 export class ContendedKeys {
-  /** The time of the latest open refusal whose key had no room any more. */
+  /** Of the possibly stuck keys that were evicted for lack of space, the time of the latest rejection. */
   droppedRefusalAt = -Infinity;
   private latest = new Map<string, ContendedKey>();
   private earlier = new Map<string, ContendedKey>();
@@ -340,12 +375,12 @@ export class ContendedKeys {
     return this.latest.get(key) ?? this.earlier.get(key);
   }
 
-  /** Returns the key of a call, and keeps it among the latest. */
+  /** Returns the statistics of a call's key, creating them if needed, and marks the key as recently used. */
   of({ facts: { event } }: TimedCall): ContendedKey {
     const known = this.latest.get(event.key);
     if (known !== undefined) return known;
     const key = this.earlier.get(event.key) ?? new ContendedKey(event);
-    // Two maps, because deleting the oldest keys one by one costs the garbage collector ten microseconds per key.
+    // Old keys are dropped a whole map at a time, because deleting them one by one costs the garbage collector ten microseconds per key.
     if (this.latest.size === MAX_CONTENDED) {
       this.earlier = new Map([...this.stillRefused(), ...this.latest]);
       this.latest = new Map();
@@ -358,7 +393,10 @@ export class ContendedKeys {
     return new Map([...this.earlier, ...this.latest]);
   }
 
-  /** Healthy keys, such as those of double clicks, must not push out the only sign of a stuck one. */
+  /**
+   * The older keys to keep because their holders may be stuck. Healthy keys that were briefly contended, as by a double click, must not
+   * evict the only sign of a stuck key.
+   */
   private stillRefused(): readonly [string, ContendedKey][] {
     const since = performance.now() - RECENT;
     const keys = [...this.earlier].filter(
@@ -370,7 +408,7 @@ export class ContendedKeys {
   }
 }
 
-/** The last `size` items. */
+/** Keeps the last `size` items, and overwrites older ones. */
 export class Ring<T> {
   private readonly items: T[] = [];
   private place = 0;
@@ -382,19 +420,21 @@ export class Ring<T> {
     this.place = (this.place + 1) % this.size;
   }
 
-  /** The oldest first. */
+  /** All items, the oldest first. */
   all(): readonly T[] {
     return [...this.items.slice(this.place), ...this.items.slice(0, this.place)];
   }
 }
 
-/** Durations are counted in buckets that are an eighth of their value wide, from a sixteenth of a millisecond on. */
+/**
+ * The number of histogram buckets. The smallest is a sixteenth of a millisecond wide, and larger ones are an eighth of their value wide.
+ */
 const BUCKETS = 232;
 const MAX_UNITS = 2 ** 31 - 1;
-/** At this number of durations each count is halved, so that recent durations weigh more. A count of 1 becomes 0. */
+/** When the histogram has this many durations, each count is halved, so that recent durations weigh more. A count of 1 becomes 0. */
 const MAX_DURATIONS = 10_000;
 
-/** How long something takes, for percentiles. */
+/** A histogram of wait or hold times, from which percentiles are computed. */
 export class Durations {
   private readonly counts = new Uint16Array(BUCKETS);
   private count = 0;
@@ -408,7 +448,7 @@ export class Durations {
     if (this.count >= MAX_DURATIONS) this.halve();
   }
 
-  /** Pairs of a bucket and its count. */
+  /** The non-empty buckets as a flat list: bucket, count, bucket, count, and so on. */
   pairs(): readonly number[] {
     const pairs: number[] = [];
     this.counts.forEach((count, bucket) => count > 0 && pairs.push(bucket, count));
@@ -421,7 +461,12 @@ export class Durations {
   }
 }
 
-/** The 99th percentile of {@link Durations.pairs}, those of several processes in a row. Undefined without any. It is never one of the `ignored` longest. */
+/**
+ * The 99th percentile of a histogram, in milliseconds. Undefined if the histogram has no durations besides the ignored ones.
+ *
+ * @param pairs - from {@link Durations.pairs}. The lists of several processes may be concatenated.
+ * @param ignored - how many of the longest durations must not be the result
+ */
 export function usualDuration(pairs: readonly number[] = [], ignored = 0): number | undefined {
   const counts = new Array<number>(BUCKETS).fill(0);
   let left = 0;

@@ -14,35 +14,37 @@ interface WantedLock {
 
 /** What is known of the calls that took two locks in one order. */
 interface Order {
-  /** The method that a warning names. For resources, also its stack. */
+  /** The method that a warning names. For a pair of resources, the text includes the stack trace. */
   readonly label: string;
-  /** The exclusive locks that the callers of all those calls held. */
+  /** The exclusive outer locks that were held around every one of these calls. Opposite orders under a common outer lock can't deadlock. */
   readonly covers: readonly string[];
-  /** The locked caller of the latest call. */
+  /** The locked call around the latest of these calls. */
   readonly caller: WeakRef<CallNode> | undefined;
   /** The transactions around the latest call. */
   readonly transactions: readonly WeakRef<TransactionScope>[];
 }
 
 /**
- * Warns in development when calls take locks in opposite orders. Two such calls can deadlock until they give up. A call has the locks
- * of its callers, and those that its transaction keeps from earlier calls. Each pair of resources causes one warning.
+ * Warns in development when calls take locks in opposite orders, because two such calls can deadlock until they time out. The earlier locks
+ * of a call are those of its callers, and those that its transaction keeps from earlier calls. Each pair of resources causes one warning. A
+ * resource is the first segment of a key, such as `stock` in `stock:7`.
  *
- * Two resources are in opposite orders whatever their ids. Keys of one resource are so only if the same two were seen both ways.
- * Opposite orders are safe while one exclusive outer key covers every use of both, because those calls run one at a time.
+ * Two resources count as being in opposite orders whatever their ids are. Two keys of one resource count only if the same two keys were
+ * seen in both orders. Opposite orders are safe if every use of both is inside the same exclusive outer lock, because those calls run one
+ * at a time.
  */
 export class LockOrderCheck {
   private readonly logger = new Logger('DistributedLock');
-  /** Pairs of resources. */
+  /** The orders seen so far, by pair of resources. */
   private readonly seen = new Map<string, Order>();
-  /** Pairs of keys. Two maps, so that old pairs are dropped all at once. */
+  /** The orders seen recently, by pair of keys. There are two maps, so that old pairs can be dropped all at once. */
   private latestKeys = new Map<string, Order>();
   private earlierKeys = new Map<string, Order>();
-  /** The first and the latest locks that calls have wanted in a transaction. */
+  /** For each transaction, the first and the latest locks that its calls have requested. The middle of a long list is dropped. */
   private readonly wanted = new WeakMap<TransactionScope, readonly WantedLock[]>();
   private readonly warned = new Set<string>();
 
-  /** Notes that a call at this frame wants a key that none of its callers holds. */
+  /** Records that a call requests a key which none of its callers holds, and warns if the opposite order was seen before. */
   note(
     frame: Frame | undefined,
     strategy: LockStrategy,
@@ -62,14 +64,15 @@ export class LockOrderCheck {
       caller: caller && new WeakRef(caller),
       transactions: transactions.map((each) => new WeakRef(each)),
     };
-    // A loop that alternates between two resources has both orders, but only its keys can tell whether that is unsafe.
+    // A loop in a transaction that locks `cart`, `stock`, `cart`, `stock` has both orders of the resources. Only the keys can tell whether
+    // that is unsafe, so kept locks are compared by resource only for the first key of a resource.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
       this.noteResources(resourceOf(outer), resource, use, frame);
     for (const outer of [...held.slice(0, MAX_COMPARED), ...kept]) this.noteKeys(outer, key, use, frame);
   }
 
-  /** Notes that a call did not get the key that it wanted. */
+  /** Called when a call did not get its key, so that the key no longer counts as kept by the transactions around the call. */
   forget(frame: Frame | undefined, key: string): void {
     for (const transaction of transactionsAround(frame)) {
       const others = this.wanted.get(transaction)?.filter((lock) => lock.key !== key);
@@ -77,7 +80,7 @@ export class LockOrderCheck {
     }
   }
 
-  /** Returns the earlier keys that the transaction keeps. */
+  /** Records a requested lock, and returns the keys that the transaction keeps from earlier calls. */
   private addWanted(transaction: TransactionScope, lock: WantedLock): readonly string[] {
     const earlier = this.wanted.get(transaction) ?? [];
     const all = [...earlier, lock];
@@ -101,7 +104,7 @@ export class LockOrderCheck {
     );
   }
 
-  /** The warning names only resources, because keys can have personal data. */
+  /** Compares the order of two keys. The warning names only their resources, because keys can contain personal data. */
   private noteKeys(outer: string, inner: string, use: Order, frame: Frame | undefined): void {
     if (outer === inner) return;
     if (this.latestKeys.size >= MAX_KEY_PAIRS)
@@ -127,7 +130,10 @@ export class LockOrderCheck {
   }
 }
 
-/** The outermost exclusive locks of the callers. A lock in memory covers no key of a store, which other processes can take. */
+/**
+ * The outermost exclusive locks that the callers hold. An outer lock in memory doesn't protect a key in a shared store, because other
+ * processes can still take that key.
+ */
 function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly string[] {
   return nodesOf(frame)
     .flatMap((node) => (isHoldingCall(node) && node.isHolding ? node.holds.slice(0, MAX_COMPARED) : []))
@@ -139,7 +145,10 @@ function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly 
     .map(({ strategyName, key }) => pairOf(strategyName, key));
 }
 
-/** Adds a use to an order. A use that lacks an outer key of the earlier ones is the one to name in a warning. */
+/**
+ * Merges a new call into what is known about an order. If the call lacks an outer lock that all earlier calls had, a warning should name
+ * this call, so its label replaces the old one.
+ */
 function withUse(order: Order | undefined, use: Order, describe: (label: string) => string): Order {
   const covers = order?.covers.filter((cover) => use.covers.includes(cover)) ?? use.covers;
   return {
@@ -149,7 +158,10 @@ function withUse(order: Order | undefined, use: Order, describe: (label: string)
   };
 }
 
-/** Whether an outer key keeps two orders apart. It doesn't if its holder runs both at once, as with `Promise.all`. */
+/**
+ * Whether a common outer lock keeps two opposite orders from running at the same time. The outer lock doesn't help if its holder runs both
+ * orders in parallel, as with `Promise.all`.
+ */
 function isCovered(order: Order, opposite: Order, frame: Frame | undefined): boolean {
   const rival = opposite.caller?.deref();
   if (rival?.isDone === false && !nodesOf(frame).includes(rival)) return false;
@@ -162,29 +174,29 @@ function pairOf(outer: string, inner: string): string {
   return JSON.stringify([outer, inner]);
 }
 
-/** Each has a stack in memory, and the first segments of keys may vary without end. */
+/** The maximum number of remembered pairs of resources. Each pair keeps a stack trace, and an application may have endless resources. */
 const MAX_PAIRS = 1_000;
 
 /** The size of each of the two maps with the latest pairs of keys. */
 const MAX_KEY_PAIRS = 5_000;
 
-/** Maximum number of keys of its callers, and of each transaction, that a key is compared with. It keeps a long loop linear. */
+/** A new key is compared with at most this many keys of its callers, and as many of each transaction. So a long loop takes linear time. */
 const MAX_COMPARED = 16;
 
-/** Enough to show the caller, because this library has a dozen frames per lock. */
+/** The number of stack frames to capture. The application's code must be among them, although the library adds a dozen frames per lock. */
 const FRAMES = 60;
 
-/** Finds the library's folder in the frame of this file: among the sources, or in the package. */
+/** Extracts the library's folder from a stack trace line of this file, both in the repository and in the published package. */
 const OWN_FOLDER =
   /[^\s()]*[/\\](?=core[/\\]diagnostics[/\\]lock-order-warning\.[jt]s|(?:esm|cjs)[/\\]parts[/\\])/;
 
-/** The caller's own lines of the stack, without those of this library. */
+/** Returns the label, followed by the current stack trace without the library's own lines. */
 function here(label: string): string {
   const limit = Error.stackTraceLimit;
   Error.stackTraceLimit = FRAMES;
   const [, ours = '', ...frames] = (new Error(label).stack ?? '').split('\n');
   Error.stackTraceLimit = limit;
-  // An application's bundle has one file for everything: then all frames are shown.
+  // If the application is bundled into one file, the library has no folder of its own, so all lines are shown.
   const folder = OWN_FOLDER.exec(ours)?.[0];
   const theirs = folder === undefined ? frames : frames.filter((frame) => !frame.includes(folder));
   return [label, ...theirs].join('\n');

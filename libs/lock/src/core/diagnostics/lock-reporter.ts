@@ -11,7 +11,7 @@ interface KeyWait {
   readonly running: TrackedLock;
 }
 
-/** Tells what happens to one lock of one call: by events, and in the list of running calls. */
+/** Reports what happens to one lock of one call: it emits the lock events, such as `acquired` and `lost`, and updates the `LockTracker`. */
 export class LockReporter implements HoldListener {
   readonly event: LockEvent;
   private hold: Hold | undefined;
@@ -42,7 +42,11 @@ export class LockReporter implements HoldListener {
     });
   }
 
-  /** @param later - the wait for a later key, if that is where the call was refused: see `multi-key-waits.ts` */
+  /**
+   * Reports that the call did not get the lock.
+   *
+   * @param later - set if the call failed while it waited for one of its later keys: see `multi-key-waits.ts`
+   */
   refused(error: unknown, runsWithout: boolean, later?: KeyWait): void {
     const { events } = this;
     const running = later?.running ?? this.running;
@@ -51,7 +55,7 @@ export class LockReporter implements HoldListener {
     this.calls.refused(running, error);
     if (error instanceof LockBusyError) {
       replaceAdvice(error, adviceOnBusy(error, running, this.calls.acquired));
-      // The wait for a later key may have begun before its request: see `multi-key-waits.ts`.
+      // The error only knows the duration of one request. With several keys, the wait may have begun earlier: see `multi-key-waits.ts`.
       const { pausedAt, startedAt } = running;
       events.emit('busy', { ...event, waited: pausedAt > 0 ? performance.now() - startedAt : error.waited });
     }
@@ -59,13 +63,16 @@ export class LockReporter implements HoldListener {
       events.emit('unavailable', { ...event, error, running: runsWithout });
   }
 
-  /** Called when the call has all its locks. Tells a loss when it happens, if {@link isLossHeard}. Otherwise the release tells it. */
+  /**
+   * Called when the call has all its locks. If {@link hasLossListener}, a loss of the lock is reported as soon as it happens. Otherwise the
+   * loss is reported at the release.
+   */
   listen(): void {
     this.running.work = this.hold?.owner;
     if (this.hold === undefined || !isLossHeard(this.events, this.hold)) return;
     const tell = (): void => this.tellLoss();
     const { signals } = this.hold;
-    tell(); // one of several locks can be lost while the call waits for the next
+    tell(); // the lock may have been lost already, while the call waited for its next key
     for (const signal of signals) signal.addEventListener('abort', tell);
     this.stopListening = () => signals.forEach((signal) => signal.removeEventListener('abort', tell));
   }
@@ -96,7 +103,7 @@ function typedEventOf({ facts }: TrackedLock, { key, typed }: CallKey): LockEven
   return typed === key ? facts.event : { ...facts.event, key: typed };
 }
 
-/** Whether the loss of a lock has a listener. Without one, the lock's signals need not be made. */
+/** Whether anything wants to be told at once when the lock is lost. If nothing does, the lock's abort signals need not be created. */
 export function isLossHeard(events: LockEvents, { granted }: Hold): boolean {
   return granted.lease.noteLoss !== undefined || events.hears('lost');
 }

@@ -1,3 +1,4 @@
+/** The in-memory lists of the calls that wait for or hold a lock. Read `LockTracker` first, and then `TrackedLock`. */
 import { randomUUID } from 'node:crypto';
 import {
   LockBusyError,
@@ -14,23 +15,25 @@ import { CallHistory, LEADER, type TemplateHistory } from './call-history.js';
 import type { HoldingCall } from '../call/holding-call.js';
 import type { KeyRequest } from '../call/call-spec.js';
 
-/** One call and one lock. The call waits for the lock, then holds it. Times are of `performance.now()`. */
+/**
+ * The state of one call's lock on one key, first while the call waits, and then while it holds the lock. Times are by `performance.now()`.
+ */
 export class TrackedLock {
-  /** When it began to wait. A pause moves it. */
+  /** When the call began to wait. After a pause, this time moves forward by the length of the pause. */
   startedAt = performance.now();
-  /** When it last stopped waiting, because its call waits for another key first. */
+  /** When this wait was last paused, because the call had to wait for another key first. 0 if it never was. */
   pausedAt = 0;
-  /** When the call got the lock. 0 while it waits. */
+  /** When the call got the lock. 0 while the call is waiting. */
   takenAt = 0;
-  /** When its long wait was last logged. 0 if it was not. */
+  /** When a warning about this slow wait was last logged. 0 if none was. */
   loggedAt = 0;
-  /** Milliseconds of its wait in which the event loop was blocked, so that it could not take a free lock. */
+  /** Milliseconds of the wait during which the event loop was blocked, so that the call could not have taken even a free lock. */
   blockedFor = 0;
-  /** Whether it was logged that its transaction stands still. */
+  /** Whether the warning was logged that the holder's transaction has sent no query for a long time. */
   isStallLogged = false;
   lease: StrategyLease | undefined;
   hold: Hold | undefined;
-  /** Knows whether the method threw. Undefined until the call has all its locks. */
+  /** The locked call, which knows whether its method threw. Undefined until the call has all its locks. */
   work: Pick<HoldingCall, 'hasFailed' | 'failure' | 'poolWait'> | undefined;
   next: TrackedLock | undefined;
   previous: TrackedLock | undefined;
@@ -42,29 +45,29 @@ export class TrackedLock {
     readonly frame: Frame | undefined,
   ) {}
 
-  /** When it began to hold its lock, or else to wait for it. */
+  /** When the call got the lock, or, if it is still waiting, when it began to wait. */
   get since(): number {
     return this.takenAt || this.startedAt;
   }
 
-  /** Whether it lost its lock, and still runs. */
+  /** Whether the call has lost the lock, but is still running. */
   get isLost(): boolean {
     return this.lease !== undefined && isLost(this.lease);
   }
 
-  /** Whether its lock was released by force, as far as its strategy knows. */
+  /** Whether the lock was released by force, as far as the strategy knows. */
   get isForced(): boolean {
     const loss: unknown = this.isLost ? this.lease?.signal.reason : undefined;
     return loss instanceof LockLostError && loss.reason === RELEASED_BY_FORCE;
   }
 
-  /** The locks that its async context holds. */
+  /** The keys that the outer locked calls around this call hold. */
   get held(): readonly string[] {
     return heldKeys(this.frame);
   }
 }
 
-/** Calls, the oldest first. Linked, because a `Set` costs a free lock ten times as much. */
+/** A list of tracked locks, the oldest first. It is a linked list, because a `Set` costs ten times as much for an uncontended lock. */
 export class CallList {
   first: TrackedLock | undefined;
   last: TrackedLock | undefined;
@@ -98,7 +101,10 @@ export class CallList {
   }
 }
 
-/** The holders that got their lock by `acquire()` or `tryAcquire()`. By key, because each refused call asks, and there may be thousands. */
+/**
+ * The locks that are held through `acquire()` or `tryAcquire()`. They are indexed by key, because each rejected call looks up its key here
+ * for the advice in its error, and there may be thousands of such locks.
+ */
 export class AcquiredLocks {
   private readonly byKey = new Map<string, Set<TrackedLock>>();
 
@@ -116,7 +122,7 @@ export class AcquiredLocks {
     if (holders?.size === 0) this.byKey.delete(key);
   }
 
-  /** Whether one of them has the lock that a call wants. */
+  /** Whether a lease from `acquire()` or `tryAcquire()` holds the lock that a call requests. */
   has({ strategy, request }: KeyRequest): boolean {
     for (const holder of this.byKey.get(request.key) ?? [])
       if (holder.facts.strategy === strategy && !holder.isLost) return true;
@@ -128,9 +134,12 @@ function isAcquired({ facts: { call } }: TrackedLock): boolean {
   return call.label === 'LockService.acquire' || call.label === 'LockService.tryAcquire';
 }
 
-/** The calls that wait for a lock or hold one in this process, and what they did lately: for people. */
+/**
+ * Tracks which calls of one application wait for or hold a lock, and keeps their recent history. Warnings, the dashboard, load shedding and
+ * the shutdown read these lists.
+ */
 export class LockTracker {
-  /** Identifies the application to others, of which a process can have several. */
+  /** Identifies this Nest application to other applications. One process can run several. */
   readonly application = randomUUID();
   readonly startedAt = performance.now();
   readonly waiting = new CallList();
@@ -138,7 +147,7 @@ export class LockTracker {
   readonly acquired = new AcquiredLocks();
   private readonly histories = new Map<string, CallHistory>();
 
-  /** Without leaders and their followers, which hold and wait for ever on purpose. */
+  /** Iterates over all holders and waiters. Leaders and their followers are left out, because they hold and wait forever on purpose. */
   *[Symbol.iterator](): Iterator<RunningLock> {
     for (const list of [this.holding, this.waiting]) {
       for (let call = list.first; call !== undefined; call = call.next) {
@@ -148,7 +157,7 @@ export class LockTracker {
     }
   }
 
-  /** Per strategy, because two of them can lock the same key. */
+  /** Each strategy has its own history, because two strategies can lock the same key. */
   historyOf(strategy: string): CallHistory {
     return this.histories.getOrInsertComputed(strategy, () => new CallHistory());
   }
@@ -160,7 +169,7 @@ export class LockTracker {
     return call;
   }
 
-  /** Takes a waiter off the list until {@link resume}. That time doesn't count as its wait. */
+  /** Takes a waiter off the list until {@link resume} is called. The time in between doesn't count as waiting. */
   pause(call: TrackedLock): void {
     this.waiting.delete(call);
     call.pausedAt = performance.now();
@@ -180,21 +189,21 @@ export class LockTracker {
     call.history.taken(call);
   }
 
-  /** The call got no lock. */
+  /** Records that a waiting call did not get its lock. */
   refused(call: TrackedLock, error: unknown): void {
     this.waiting.delete(call);
     if (error instanceof LockBusyError) call.history.turnedAway(call);
     if (error instanceof LockUnavailableError) call.history.failed(call, error);
   }
 
-  /** The lock was released, or its release failed. */
+  /** Records that a lock was released, or that its release failed. */
   ended(call: TrackedLock, isLost: boolean): void {
     this.holding.delete(call);
     this.acquired.delete(call);
     call.history.ended(call, isLost, isLost && call.isForced);
   }
 
-  /** Another server has claimed the tick of a job. */
+  /** Records that a job was skipped, because another server has claimed its tick. */
   ranElsewhere(event: LockEvent): void {
     this.historyOf(event.strategy).skipped(event);
   }

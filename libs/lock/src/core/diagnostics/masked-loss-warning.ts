@@ -7,7 +7,10 @@ import { Throttle } from '../../utils/log-throttle.js';
 
 const WARNING_INTERVAL_MS = 10_000;
 
-/** Logs a lost lock whose caller gets another error, such as that of a client which the lease's signal has cancelled. */
+/**
+ * Logs a lost lock that the caller would not learn about, because the method threw another error. For example, the lease's signal cancels
+ * an HTTP request, and the caller gets the HTTP client's error instead of a `LockLostError`.
+ */
 export class MaskedLossWarning {
   private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
 
@@ -22,15 +25,16 @@ export class MaskedLossWarning {
   ): void {
     // `LeaderElection` logs how each leadership ends.
     if (error instanceof LockLostError || label === LEADER) return;
-    // Other errors than the library's may have secrets.
+    // Only the text of the library's own error is logged, because other errors may contain secrets.
     const { reason, key = keys[0] } =
       loss instanceof LockLostError ? loss : { reason: 'its strategy has aborted the lease' };
     const { cause, code } = Object(error) as { readonly cause?: unknown; readonly code?: unknown };
-    // The error of axios has no cause.
+    // When a signal cancels a request of axios, the error has no `cause`, so it is recognized by its code.
     const isCancelled = cause === loss || code === 'ERR_CANCELED';
-    // A failed query ends a lock that is a transaction. The query's error is then the cause of the loss, and hides nothing.
+    // If the lock is a transaction, a failed query ends the lock. The caller then gets the very error that caused the loss, so no warning
+    // is needed.
     if ((isByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
-    // The template where there is one, because keys can have personal data.
+    // The warning shows the key's template if there is one, because keys can contain personal data.
     new Logger('DistributedLock').warn(
       `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. The method then threw an error ` +
         'of its own, so its caller gets that error instead of a LockLostError. Another call may have run at the same time, so ' +

@@ -1,6 +1,7 @@
 /**
- * A login that counts a wrong password and then throws undoes its count, and never locks anyone out. No rule can tell that from an
- * ordinary rollback, so it is logged, once per method. So is a `noRollbackFor` that another rollback has made useless.
+ * Warns of rollbacks that the developer probably didn't intend. For example, a login counts a wrong password and then throws a 401. The
+ * rollback undoes the count, so nobody is ever locked out. No rule can tell that from an intended rollback, so it is only logged, once per
+ * method. The same goes for a `noRollbackFor` that has no effect, because another transaction rolled the writes back.
  */
 import { HttpException } from '@nestjs/common';
 import { Logger } from '../../utils/logger.js';
@@ -11,7 +12,7 @@ const REFUSALS: readonly number[] = [401, 403, 429];
 
 const PAGE = 'docs/guides/after-the-commit.md#keep-a-write-when-you-refuse';
 
-/** Where the other rollback was, and how to end it. */
+/** The explanation and the fix, by whether the transaction that rolled back was inside the call or around it. */
 const OTHER_ROLLBACKS = {
   inside:
     'its writes were undone anyway: the error first passed through a transaction inside the call, which rolled back. If that is ' +
@@ -32,10 +33,10 @@ interface EndedCall {
 
 export class RollbackWarning {
   private readonly once = new Throttle(Infinity);
-  /** An error passes all calls around the one that has thrown it. */
+  /** The errors that were already handled here. An error passes through all outer locked calls, but should cause only one warning. */
   private readonly seen = new WeakSet<HttpException>();
 
-  /** Takes a call that has failed. */
+  /** Called when a call has failed. Warns if the call wrote something and then threw a 401, 403 or 429. */
   note(call: EndedCall, error: unknown, isBatch: boolean): void {
     if (!(error instanceof HttpException) || !REFUSALS.includes(error.getStatus())) return;
     if (!call.transactions.hasWritten || this.seen.has(error) || call.notFoundErrors?.has(error) === true)
@@ -48,7 +49,7 @@ export class RollbackWarning {
     );
   }
 
-  /** Takes a call that has ended with an error of its `noRollbackFor`. */
+  /** Called when a call has thrown an error that its `noRollbackFor` lists. Warns if another rollback undid the writes anyway. */
   noteListed(call: EndedCall, error: unknown): void {
     if (error instanceof HttpException && call.transactions.hasWritten) this.seen.add(error);
     void call.transactions.otherRollback().then((where) => {
@@ -62,7 +63,10 @@ export class RollbackWarning {
   }
 }
 
-/** Nest has no class for status 429. Listing `HttpException` itself would also commit after a status 500. */
+/**
+ * The advice on what to put into `noRollbackFor`. Nest has no exception class for status 429, so applications throw `HttpException` itself.
+ * Listing that class would also commit after a status 500, so the advice is to write a subclass.
+ */
 function howToList({ constructor }: HttpException): string {
   const [subclass, name] =
     constructor === HttpException

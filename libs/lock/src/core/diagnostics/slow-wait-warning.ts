@@ -1,6 +1,7 @@
 /**
- * The warnings "has waited" and "has had no query". Neither appears if `waitTime` is below one second, or is `Infinity`. The first comes
- * at most once per 10 seconds and method. The second comes once per method, and never with `typeormTransactions()` or `typeormLock()`.
+ * Logs two warnings: "has waited" for a slow wait, and "has had no query" for a holder whose transaction is stalled. Neither appears if
+ * `waitTime` is below one second, or is `Infinity`. The first comes at most once per 10 seconds and method. The second comes once per
+ * method, and never with `typeormTransactions()` or `typeormLock()`.
  */
 import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
 import { LockError } from '../../contracts/lock-error.js';
@@ -18,36 +19,36 @@ const MIN_WAIT_TIME = 1_000;
 /** At most one warning per method in this time, so that a contended key can't fill the log (milliseconds). */
 const WARNING_INTERVAL = 10_000;
 
-/** Milliseconds after which the wait of an event is logged again. */
+/** An event handler can wait for minutes, so its warning is repeated after this many milliseconds. */
 const REPEAT_INTERVAL = 60_000;
 
-/** Milliseconds between two checks of the waiting calls. */
+/** The time between two checks of the waiting calls. */
 const LOOK_INTERVAL = 100;
 
-/** Of a longer time between two checks, the rest counts as a blocked event loop (milliseconds). */
+/** If two checks are further apart than this, the extra time counts as a blocked event loop, and not as waiting for the lock. */
 const MAX_LOOK_GAP = 300;
 
-/** A holder that has had the lock for less than this share of the wait is not its cause. */
+/** If the current holder has had the lock for less than this fraction of a call's wait, that holder is not the cause of the long wait. */
 const NEW_HOLDER_SHARE = 0.1;
 
 interface Contention {
-  /** Undefined if the strategy can't be asked. */
+  /** The holders and waiters that the store reports. Undefined if the strategy has no `inspect`. */
   readonly state: LockState | undefined;
   readonly queueLength: number;
-  /** The most milliseconds for which the oldest holder has had the lock. Infinity if that is unknown. */
+  /** An upper bound for how many milliseconds the oldest holder has had the lock. Infinity if that is unknown. */
   readonly heldFor: number;
 }
 
 /**
- * Warns when a call has waited half its `waitTime`, with the holder and the length of the queue. And when a holder's transaction has
- * stood still for as long, because it may be waiting for itself.
+ * Warns when a call has waited for half its `waitTime`, and names the holder and the length of the queue. Also warns when a holder's
+ * transaction has sent no query for that long, because the holder may be waiting for a row that it has locked itself.
  */
 export class SlowWaits {
   private readonly logger = new Logger('DistributedLock');
   private readonly throttle = new Throttle(WARNING_INTERVAL);
-  /** Each method is told once, because it may only be slow. */
+  /** The methods that have had the warning about a stalled transaction. Each gets it only once, because the method may just be slow. */
   private readonly stalledMethods = new Set<string>();
-  /** One timer for all waits: a timer per wait would cost every call more than all other work here. */
+  /** One timer checks all waits, because a timer per wait would cost each call more than everything else in this file. */
   private timer: NodeJS.Timeout | undefined;
   private lookedAt = 0;
 
@@ -82,7 +83,7 @@ export class SlowWaits {
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || !isWorthWatching(request)) return;
-      // The transaction of a new holder may not have begun yet.
+      // A new holder's transaction may not have begun yet, so the timer keeps running for one `waitTime` after the grant.
       isNeeded ||= now - call.takenAt < request.waitTime;
       if (stalledFor === undefined) return;
       isNeeded = true;
@@ -115,16 +116,18 @@ export class SlowWaits {
                 'holder may still be running. The grace period ends by itself, so you need not act.',
             ]
           : [onNesting, onPool ?? onKeyless ?? this.adviceFor(waiter, contention, waited), onLease];
-      // If the call has got the lock meanwhile, the store names that call as the holder.
+      // If the call got the lock during `inspect`, the store would name the call itself as the holder, so the holder is left out.
       facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
     } catch (error) {
       facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
     }
-    // The template where there is one, because keys can have personal data.
+    // The warning shows the key's template if there is one, because keys can contain personal data.
     this.log(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
   }
 
-  /** Names the pool if, during this wait, the key's holders in this process have spent most of their time waiting for a connection. */
+  /**
+   * Blames the connection pool if, during this wait, the key's holders in this process spent most of their time waiting for a connection.
+   */
   private adviceOnHolders(waiter: TrackedLock): string | undefined {
     const { key, label } = waiter.facts.event;
     const holds = waiter.template.past.all().filter((past) => past.key === key && past.to > waiter.startedAt);
@@ -140,7 +143,10 @@ export class SlowWaits {
     return waited > held / 2 ? POOL_ADVICE : undefined;
   }
 
-  /** Adds what this process knows. Redis counts the calls that share a grant as one holder, and MariaDB doesn't say since when. */
+  /**
+   * Completes the store's state of a lock with what this process knows. The store's state is not enough: Redis counts the calls that share
+   * a grant as one holder, and MariaDB doesn't say since when a lock is held.
+   */
   private contentionOf({ facts, history }: TrackedLock, state: LockState | undefined): Contention {
     const { key } = facts.request;
     let ownWaiters = 0;
@@ -152,15 +158,18 @@ export class SlowWaits {
     return {
       state,
       queueLength: Math.max(state?.waiters.length ?? 0, ownWaiters),
-      // This compares the store's clock with ours: exact enough for people.
+      // This compares the store's clock with the local clock, which is exact enough for a warning.
       heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - freedAt)),
     };
   }
 
-  /** The cause of a holder's delay is unknown here. Its own process names it, if it sees one: see {@link warnOfStall}. */
+  /**
+   * General advice for a slow wait. The waiter can't know why the holder is slow. If the holder's own process sees a cause, that process
+   * logs it: see {@link warnOfStall}.
+   */
   private adviceFor(waiter: TrackedLock, { queueLength, heldFor }: Contention, waited: number): string {
     if (isPatient(waiter)) return EVENT_ADVICE;
-    // Only a decorated method has arguments, and the option `batch`. Nested calls are never combined.
+    // The option `batch` exists only for decorated methods, which are the calls that have `args`. Nested calls never join a batch.
     const { args, batch } = waiter.facts.call;
     const mayBatch = args !== undefined && batch === undefined && !isNested(waiter);
     return mayBatch && queueLength > 1 && heldFor < waited * NEW_HOLDER_SHARE ? BATCH_ADVICE : USUAL_ADVICE;
@@ -181,13 +190,19 @@ export class SlowWaits {
     );
   }
 
-  /** The timer has the async context of the call that started it. A logger would add that call's request to the warnings of others. */
+  /**
+   * Logs in an empty async context. The shared timer has the context of the call that started it, and a request-aware logger would add that
+   * call's request to the warnings about other calls.
+   */
   private log(warning: string): void {
     startInEmptyContext(() => this.logger.warn(warning));
   }
 }
 
-/** Such a query is on the plain client instead of `txHost.tx`, on a second client, or in `outsideLocks()`. A method that is just slow needs no change. */
+/**
+ * The likely cause of a stalled transaction. The blocked query was sent on the plain client instead of `txHost.tx`, on a second client, or
+ * in `outsideLocks()`. A method that is just slow needs no change.
+ */
 const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';
 
@@ -209,7 +224,10 @@ function isPatient({ facts }: TrackedLock): boolean {
   return facts.wait?.isPatient === true;
 }
 
-/** The ten minutes of an event are no measure of what is slow, so it counts like a call with the default `waitTime`. */
+/**
+ * After how many milliseconds a wait counts as slow. An event handler may wait for ten minutes, but five minutes would be far too late for
+ * a warning, so it is treated like a call with the default `waitTime`.
+ */
 function slowAfter(call: TrackedLock): number {
   return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.facts.request.waitTime) / 2;
 }
@@ -228,7 +246,10 @@ function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
   return `, ${queueLength} in the queue${holder}${more}`;
 }
 
-/** With the reason, such as a wrong password, because the call may fail only minutes later. Other errors than the library's may have secrets. */
+/**
+ * The end of the warning if the store could not be inspected. It includes the reason, such as a wrong password, because the call may fail
+ * only minutes later. Only the library's own errors are quoted, because other errors may contain secrets.
+ */
 function noAnswer(error: unknown, key: string, template = key): string {
   const reason = error instanceof LockError ? ` ${error.message.replace(`"${key}"`, () => template)}` : '';
   return `. The lock store can't say who has the lock: it may be down.${reason}`;

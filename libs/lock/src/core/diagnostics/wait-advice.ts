@@ -1,4 +1,7 @@
-/** Finds the possible causes of a long wait that this process can see, and for which a longer `waitTime` is no remedy. */
+/**
+ * Writes the advice in warnings and in a `LockBusyError`. It looks for causes of a long wait that this process can see, and that a longer
+ * `waitTime` would not fix, such as a deadlock or an exhausted pool.
+ */
 import { mayMeanSeconds, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { ONE_ORDER, RAISE_WAIT_TIME, type LockBusyError } from '../../contracts/lock-error.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
@@ -9,14 +12,14 @@ import { namesRowIn } from '../call/call-keys.js';
 import type { KeyRequest, CallSpec } from '../call/call-spec.js';
 import type { AcquiredLocks, TrackedLock } from './lock-tracker.js';
 
-/** The transactions whose connections a call keeps while it waits at a frame. */
+/** The transactions around a frame, including manual ones. Each occupies a connection while a call at that frame waits for a lock. */
 export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
   const scope = frame && scopeAround(frame)?.transaction;
   const manual = manualNodesAround(frame).map(({ transaction }) => transaction);
   return scope === undefined ? manual : [scope, ...manual];
 }
 
-/** What the error of a refused call says in place of the advice to wait longer. Undefined if no other cause is in sight. */
+/** The advice that replaces "raise waitTime" in a `LockBusyError`. Undefined if this process sees no specific cause for the wait. */
 export function adviceOnBusy(
   { isGracePeriod }: LockBusyError,
   waiter: TrackedLock,
@@ -37,11 +40,14 @@ export function adviceOnBusy(
 /** `typeormLock()` puts these words into the name of a holder that is waiting in the database. */
 export const WAITS_FOR_KEYLESS = 'waiting for a transaction without this key';
 
-/** Advice for a key that names a row. */
+/** Advice for a key that names a table row, which any transaction can lock without using this library. */
 export const KEYLESS_HOLDER =
   'A transaction without this key may hold its row, such as an import or an open console.';
 
-/** Advice if the cause of a wait is outside the calls of its key. MariaDB shows a holder only once it has the row. */
+/**
+ * Advice if the wait is caused by a transaction that has locked the key's row without using the key. MariaDB shows a holder only once that
+ * holder has got the row, so there the key may look free.
+ */
 export function adviceOnKeyless(
   { strategy, request }: KeyRequest,
   state: LockState | undefined,
@@ -59,10 +65,11 @@ export function isNested({ frame }: TrackedLock): boolean {
 }
 
 /**
- * A transaction also keeps the locks of its finished calls, so a loop takes them in the order of its input. If the lock has changed hands
- * in the second half of the wait, its queue is merely long. An earlier change may have led into the deadlock.
+ * Advice if a nested call may be in a deadlock. A transaction also keeps the locks of its finished calls, so a loop inside it takes locks
+ * in the order of the loop's input. If the lock has got a new holder in the second half of the wait, the queue is merely long, and there is
+ * no advice. An earlier change of holder may have led into the deadlock.
  *
- * @param heldFor - milliseconds for which the holder has had the lock, if the store was asked
+ * @param heldFor - milliseconds for which the holder has had the lock, if the store was inspected
  */
 export function adviceOnNesting(waiter: TrackedLock, heldFor = Infinity): string | undefined {
   const { facts, history, startedAt } = waiter;
@@ -76,7 +83,11 @@ export function adviceOnNesting(waiter: TrackedLock, heldFor = Infinity): string
   );
 }
 
-/** @param since - when the wait began, by `performance.now()` */
+/**
+ * Advice if transactions that wait for locks may have exhausted the connection pool.
+ *
+ * @param since - when the wait began, by `performance.now()`
+ */
 export function adviceOnPool(frame: Frame | undefined, since: number): string | undefined {
   return transactionsAround(frame)
     .map((transaction) => transaction.adviceSince(since))
@@ -91,19 +102,25 @@ function adviceOnManual(strategy: LockStrategy, key: string): string | undefined
   );
 }
 
-/** Only a refused call says this, and not the start, because tests do mean such short times. */
+/**
+ * Advice if a small `waitTime` was probably meant as seconds. It appears only in the error of a call that timed out, and not at startup,
+ * because tests use such short times on purpose.
+ */
 export function adviceOnUnit(
   { options, wait }: CallSpec,
   waitTime: number,
   defaults: LockDefaults = {},
 ): string | undefined {
   const written = options.waitTime === undefined ? defaults : options;
-  // The library computes the `waitTime` of a patient event.
+  // A patient event handler has no `waitTime` of the user's, because the library computes it.
   if (waitTime === 0 || wait?.isPatient === true || !mayMeanSeconds(written)) return undefined;
   return `waitTime: ${waitTime} means ${waitTime} milliseconds. For seconds, write '${waitTime}s'.`;
 }
 
-/** Code after `acquire()` is not inside that lock, so a call with the same key waits for its own caller. */
+/**
+ * Advice if this process holds the key through `acquire()`. The code after `acquire()` is not inside that lock unless it uses
+ * `lease.run()`, so a call for the same key waits for its own caller.
+ */
 export function adviceOnLease(facts: KeyRequest, acquired: AcquiredLocks | undefined): string | undefined {
   if (acquired?.has(facts) !== true) return undefined;
   return (

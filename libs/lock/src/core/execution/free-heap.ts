@@ -1,24 +1,27 @@
-/** The one measure of how many calls and events may wait: how much of the free heap has gone since their backlog began. */
+/**
+ * Measures how much of the free heap has been used up since a backlog of waiting calls or events began. `LoadShedder` and `Backlog` decide
+ * by this measure whether more may wait.
+ */
 import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 
 const MB = 2 ** 20;
 
-/** Shares of the heap that was free before the backlog. V8 collects before garbage alone takes half. */
+/** Thresholds, as fractions of the heap that was free before the backlog. V8 collects garbage before garbage alone takes half of it. */
 export const FILLING = 1 / 3;
 export const FULL = 2 / 3;
 
 export class FreeHeap {
-  /** In MB. */
+  /** The heap limit of the process, in MB. */
   readonly limit = heapLimit();
-  /** The least use of the heap since the backlog began, in MB. */
+  /** The lowest heap usage since the backlog began, in MB. */
   private leastUsed = Infinity;
 
-  /** What was free then, in MB. */
+  /** How much of the heap was free at the lowest usage, in MB. */
   get size(): number {
     return this.limit - this.leastUsed;
   }
 
-  /** The backlog is over. */
+  /** Called when the backlog is over, so that the next backlog is measured from its own beginning. */
   forget(): void {
     this.leastUsed = Infinity;
   }
@@ -31,7 +34,10 @@ export class FreeHeap {
   }
 }
 
-/** In MB. The flag is more exact, because V8's figure includes up to 192 MB that only new objects can use. */
+/**
+ * The heap limit in MB. The flag `--max-old-space-size` is more exact than V8's figure, which includes up to 192 MB that only new objects
+ * can use.
+ */
 function heapLimit(): number {
   const flags = [process.env['NODE_OPTIONS'], ...process.execArgv].join(' ');
   const given = Number(/.*--max[-_]old[-_]space[-_]size=(\d+)/.exec(flags)?.[1]);

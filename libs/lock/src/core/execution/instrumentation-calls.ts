@@ -1,12 +1,16 @@
 /**
- * Calls the two halves of the application's `LockInstrumentation`. Each may refuse a call, time it out, repeat it, or replace its
- * outcome. So its answer says nothing about the lock, and this file releases each lock that would be left without an owner.
+ * Calls `wait()` and `hold()` of the application's `LockInstrumentation`, which wrap the acquisition of a lock and the work inside it. Each
+ * hook may reject a call, time it out, repeat it, or replace its result. So a hook's result doesn't tell whether the lock is held, and this
+ * file releases each lock that would be left without an owner.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockEvent, LockInstrumentation } from '../../contracts/lock-events.js';
 import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.js';
 
-/** Releases the leases that `wait()` doesn't pass on, also one that the store grants after a time-out. */
+/**
+ * Acquires a lock through the hook `wait()`. Releases each lease that the hook doesn't return, including a lease that the store grants
+ * after the hook has timed out.
+ */
 export async function waitThrough(
   instrumentation: LockInstrumentation,
   event: LockEvent,
@@ -27,7 +31,7 @@ export async function waitThrough(
         { key: event.key, strategy: event.strategy },
       );
     }
-    // An unknown lease may wrap a granted one.
+    // If the hook returns a lease that the strategy didn't grant, that lease may wrap a granted one, so nothing is released.
     granted = granted.includes(lease) ? granted.filter((each) => each !== lease) : [];
     return lease;
   } finally {
@@ -37,10 +41,10 @@ export async function waitThrough(
 }
 
 /**
- * Work that has begun keeps its locks until it ends, also after a time-out. A `hold()` that resolves before it begins the work may have
- * queued it, so the locks stay then, too.
+ * Runs a call's work through the hook `hold()`. Work that has begun keeps its locks until it ends, even if the hook times out. If the hook
+ * resolves without beginning the work, it may have queued the work, so the locks stay held then, too.
  *
- * @param refused - gives the call's outcome if `hold()` has failed before it began the work
+ * @param refused - provides the call's result if `hold()` has failed before it began the work
  */
 export async function holdThrough<T>(
   instrumentation: LockInstrumentation,
@@ -58,13 +62,13 @@ export async function holdThrough<T>(
   }
 }
 
-/** An instrumentation may throw before it awaits a half. The rejection of that half must not end the process. */
+/** Prevents an unhandled rejection, which would end the process. A hook may start the wait or the work, and throw before it awaits it. */
 export function handled<T>(half: Promise<T>): Promise<T> {
   half.catch(ignore);
   return half;
 }
 
-/** If the release fails, the lock expires by itself. */
+/** Releases an unused lease. If the release fails, the lock expires by itself. */
 function drop(lease: StrategyLease): Promise<void> {
   return releaseLease(lease, false).catch(ignore);
 }

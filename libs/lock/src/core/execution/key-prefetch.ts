@@ -1,12 +1,13 @@
 /**
- * The option `takeAhead` of `redisLock()`. A call still goes through its keys one by one, each with its own events, span and errors.
+ * Implements the option `takeAhead` of `redisLock()`, which saves round trips for a call with many keys. The call still goes through its
+ * keys one by one, each with its own events, span and errors.
  *
- *     key 1    is asked for as always, and the same round trip **looks** whether it and the next keys are free.
- *              Then the call **tries** those that looked free, up to the first busy one: in parallel, as non-waiting requests.
- *     key 2…   gets the answer to its try. After a refusal, or without a try, it begins again as key 1 did.
+ *     key 1    is requested as usual, and the same round trip **checks** whether this key and the next keys are free.
+ *              Then the call **tries** the keys that were free, up to the first busy one: in parallel, as non-waiting requests.
+ *     key 2…   gets the result of its try. If the try failed, or there was none, the key is handled as key 1 was.
  *
- * A non-waiting request overtakes no waiter. A call that waits while it has a later key could deadlock. So it releases its tries
- * before it queues in the store, and when it pauses between two keys, as for a turn or for its instrumentation.
+ * A non-waiting request overtakes no waiter. A call that waits while it holds a later key could deadlock. So the call releases its
+ * prefetched keys before it queues in the store, and when it pauses between two keys, as for a turn or for its instrumentation.
  */
 import { setImmediate } from 'node:timers';
 import { withTimeout } from '../../utils/with-timeout.js';
@@ -16,25 +17,28 @@ import { releaseLease } from '../../contracts/lock-strategy.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import type { LockedCall } from './locked-call.js';
 
-/** Three keys would save one round trip only. */
+/** Calls with fewer keys don't prefetch, because three keys would save only one round trip. */
 const MIN_KEYS = 4;
 const MAX_TRIES = 64;
 
-/** How long a call that has its key waits for the rest of its look, because another node of a Cluster may be silent. */
+/** How long a call that has got its key waits for the check of the next keys. Those keys may be on a Cluster node that doesn't respond. */
 const MAX_LOOK_WAIT_MS = 100;
 
 export class KeyPrefetch {
-  /** The position of the key that the call has come to. */
+  /** The index of the key that the call is currently acquiring. */
   private at = 0;
   private readonly tries = new Map<string, Promise<Answer>>();
-  /** The keys that looked busy. A look ends before the next of them, so that busy keys cost few bytes. */
+  /** The keys that a check has found busy. The next check stops before such a key, so that busy keys cause little extra traffic. */
   private readonly busy = new Set<string>();
-  /** Number of running calls of {@link acquire}. An instrumentation may ask twice. */
+  /** The number of running calls of {@link acquire}. It can exceed 1, because an instrumentation may request a lock twice. */
   private asking = 0;
   private pauseCheck: NodeJS.Immediate | undefined;
   private isOver = false;
 
-  /** Undefined if the call goes one by one. Two non-waiting calls could each get a key that the other needs, and both fail. */
+  /**
+   * Returns undefined if the call must take its keys one by one. That includes calls with `waitTime: 0`, because two of them could each
+   * prefetch a key that the other needs, and both would fail.
+   */
   static of(
     { keysToTake, options }: LockedCall,
     strategies: readonly LockStrategy[],
@@ -50,11 +54,12 @@ export class KeyPrefetch {
     private readonly strategies: readonly LockStrategy[],
   ) {}
 
-  /** Stands in for `strategy.acquire(request)`. */
+  /** Replaces `strategy.acquire(request)`, and returns the prefetched lease if there is one. */
   async acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     const { key, signal } = request;
     const trying = this.tries.get(key);
-    let abort = (): void => undefined; // The tries have no signal, because Node warns of more than ten listeners.
+    // The tries are sent without the signal, because Node warns of more than ten listeners. So the abort is handled here.
+    let abort = (): void => undefined;
     const aborted = new Promise<Answer>((resolve) => (abort = () => resolve({})));
     signal?.addEventListener('abort', abort);
     this.asking += 1;
@@ -65,7 +70,8 @@ export class KeyPrefetch {
       if (lease !== undefined && this.tries.delete(key)) return lease;
       const waitTime = Math.max(0, request.waitTime - (performance.now() - askedAt));
       if (!(error instanceof LockBusyError)) this.end();
-      // The shut-down rejects waiters only once. And a silent store has had its time.
+      // A failed try is normally repeated as a waiting request. But the shutdown rejects waiters only once, and a store that didn't respond
+      // may have used up the whole `waitTime`.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
       return await this.ask(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
@@ -78,7 +84,7 @@ export class KeyPrefetch {
     }
   }
 
-  /** Releases the tries. If the call goes on, it takes its other keys one by one. */
+  /** Releases the prefetched keys, and stops prefetching. If the call continues, it takes its remaining keys one by one. */
   end(): void {
     this.isOver = true;
     this.release();
@@ -91,7 +97,8 @@ export class KeyPrefetch {
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = leading(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
-    // One try saves no round trip. But if a busy key has become free, its holder may have released the others, too.
+    // Prefetching a single key saves no round trip. But a key that was busy is checked anyway: if it has become free, its holder may have
+    // released the other busy keys, too.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
     const look = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
@@ -105,12 +112,15 @@ export class KeyPrefetch {
   private tryFreeKeys(reader: KeyReader, ttl: number, keys: string[], free: readonly boolean[]): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // If the first key was busy, the call has waited, and the look is too old.
+    // Nothing is tried if the first key was busy, because the call has then waited, and the result of the check is outdated.
     for (const key of leading(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }
 
-  /** A try without an answer is released when that comes. If a release fails, the strategy repeats it, or the lock expires. */
+  /**
+   * Releases the prefetched keys. A try that is still pending is released when its response arrives. If a release fails, the strategy
+   * repeats it, or the lock expires.
+   */
   private release(): void {
     for (const each of this.tries.values())
       each.then(({ lease }) => lease && releaseLease(lease, false)).catch(() => undefined);

@@ -1,9 +1,9 @@
 /**
- * Keeps waiting calls from exhausting the heap. 50,000 may always wait, or fewer in a small heap. Further ones wait until the heap is
- * `FILLING`, because each needs more memory when it gets its lock or its error. Then a call is refused at once, but a few may still ask
- * for keys that have no waiter.
+ * Keeps waiting calls from exhausting the heap. 50,000 calls may always wait, or fewer in a small heap. Further calls may wait until the
+ * backlog has used `FILLING_SHARE` of the free heap, because each call needs more memory when it gets its lock or its error. From then on,
+ * new calls are rejected at once, except for a few whose keys have no waiter.
  *
- * Events have no caller that could try again, so they may fill more of it: see `events/backlog.ts`.
+ * Events have no caller that could try again, so they may fill more of the heap: see `features/events/backlog.ts`.
  */
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
@@ -14,17 +14,19 @@ import type { CallList } from '../diagnostics/lock-tracker.js';
 
 const MIN_ROOM = 50_000;
 
-/** A waiting call takes up to 5 KB, and the process itself needs the first megabytes. */
+/**
+ * How many calls may always wait in a heap of this size. A waiting call takes up to 5 KB, and the process itself needs the first 192 MB.
+ */
 const roomIn = (heapMb: number): number => Math.min(MIN_ROOM, Math.max(1_000, (heapMb - 192) * 160));
 
-/** For the calls of other keys beside a flood. */
+/** During an overload, this many more calls may wait if their keys are not among the overloaded keys. */
 const RESERVE = 300;
 
 interface FullRoom {
-  /** The number of waiting calls with which it has become full, and their first keys. */
+  /** The number of calls that were waiting when the overload began, and the first key of each. */
   readonly size: number;
   readonly keys: ReadonlySet<string>;
-  /** One for all calls. Those of a `Promise.all` stay in memory until its loop has ended. */
+  /** All rejected calls share this error to save memory, because the errors in a `Promise.all` stay in memory until its loop has ended. */
   readonly refusal: LockUnavailableError;
 }
 
@@ -35,14 +37,17 @@ export class LoadShedder {
 
   constructor(private readonly waiting: CallList) {}
 
-  /** Ask before anything is made for the call. It must not run without its lock, as it may in an outage. */
+  /**
+   * Returns the error with which a new call must be rejected, or undefined if the call may wait. Call this before allocating anything for
+   * the call. A rejected call must not run without its lock, even with `whenUnavailable: 'run'`, which is meant for outages.
+   */
   refusalOf({ keys, eventSource }: CallSpec): LockUnavailableError | undefined {
     const { size } = this.waiting;
     if (size < this.room) {
       this.heap.forget();
       return (this.full = undefined);
     }
-    // A holder must be able to finish.
+    // Events have their own limit. A nested call always passes, because the outer call that holds a lock must be able to finish.
     if (eventSource !== undefined || holderAround(currentFrame()) !== undefined) return undefined;
     const full = (this.full ??= this.heap.usedShare() < FILLING ? undefined : this.close());
     return full && size >= full.size + (full.keys.has(keys[0]) ? 0 : RESERVE) ? full.refusal : undefined;

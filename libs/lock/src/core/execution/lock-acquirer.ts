@@ -1,3 +1,4 @@
+/** The first half of a locked call: acquiring its locks. Read `take`, `takeAll` and `takeOne` of `LockAcquirer` first. */
 import {
   LOCK_DEFAULTS,
   type LockDefaults,
@@ -56,7 +57,7 @@ export type SendRequest = (request: LockRequest) => Promise<StrategyLease>;
  */
 export interface WaitPolicy {
   /**
-   * Called before a call asks for its first lock. Returns undefined if the call may ask now. Otherwise the acquirer awaits the
+   * Called before a call requests its first lock. Returns undefined if the call may proceed at once. Otherwise the acquirer awaits the
    * promise, and then calls `delay` again.
    */
   delay(call: LockedCall): Promise<unknown> | undefined;
@@ -64,7 +65,7 @@ export interface WaitPolicy {
   request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease>;
 }
 
-/** What a {@link LockAcquirer} works with. */
+/** The dependencies of a {@link LockAcquirer}. */
 export interface LockAcquirerParts {
   readonly strategies: LockStrategyProvider;
   readonly events: LockEvents;
@@ -79,8 +80,9 @@ export interface LockAcquirerParts {
 }
 
 /**
- * Takes the locks that one call wants, one after another. All calls sort their keys in the same way, so two calls with several keys
- * don't wait for each other. Nested calls still can, and `LockOrderCheck` warns of that. A nested call asks the tree first.
+ * Acquires the locks of one call, one after another. All calls sort their keys in the same way, so two calls with several keys can't
+ * deadlock. Nested calls still can, and `LockOrderCheck` warns of that. A nested call first tries to borrow each key from the calls and
+ * transactions around it.
  */
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
@@ -94,7 +96,7 @@ export class LockAcquirer {
     this.callParts = { coordinator, followUps, hiddenLosses: new MaskedLossWarning() };
   }
 
-  /** Takes all of the locks, or none. */
+  /** Acquires all locks of a call. If one lock can't be acquired, the earlier ones are released. */
   take(call: CallSpec, options: ResolvedLockOptions, isReleasedByCaller: boolean): Promise<LockedCall> {
     const locked = this.lockedCallOf(call, options, isReleasedByCaller);
     const later = this.app.policy.delay(locked);
@@ -107,15 +109,15 @@ export class LockAcquirer {
   }
 
   /**
-   * Takes the locks for the waiting calls of a `batch`, outside any other call. It emits no events, because each of those calls has
-   * its own {@link report}. The caller calls `hold()` once it has chosen them. The run keeps no place in the pool's queue, because
-   * its later members would overtake queries that came before them.
+   * Acquires the locks for a shared run of calls with `batch`, outside any other call. Emits no events, because each waiting call has its
+   * own {@link report}. The caller calls `markAcquired()` once it has chosen the calls of the run. The run takes no early position in the
+   * pool's queue, because calls that join it later would overtake queries that came before them.
    */
   takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
   }
 
-  /** Reports that a call waits for all its keys, without asking the store. */
+  /** For a call with `batch`: reports that the call waits for each of its keys, without sending a request to the store. */
   report(call: CallSpec, options: ResolvedLockOptions): readonly LockReporter[] {
     const keys = keysToTake(options, typedKeys(call), this.namesRow);
     return keys.map((key) =>
@@ -126,7 +128,7 @@ export class LockAcquirer {
     );
   }
 
-  /** `whenUnavailable: 'run'`: a call that holds nothing. */
+  /** For `whenUnavailable: 'run'`: logs a warning, and returns a call that holds no lock. */
   withoutLocks({ label, template, keys }: CallSpec, options: ResolvedLockOptions, error: Error): LockedCall {
     this.logger.warn(`${label} runs WITHOUT its lock, as whenUnavailable: 'run' asks for. ${error.message}`);
     const noLocks = new LockedCall(label, template, keys, [], options, false, this.callParts);
@@ -166,19 +168,20 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
-    // Inside an open transaction, the call takes all its keys before it waits for any turn.
+    // Inside an open transaction, the call acquires all its keys before it waits for any turn. This flag says that a turn was postponed.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     let ahead: KeyPrefetch | undefined;
     let later: MultiKeyWaits | undefined;
-    // The strategy sees the whole wait of an outermost call with one key.
+    // The start time lets a `LockBusyError` tell the whole wait. An outermost call with one key needs none, because the strategy measures
+    // all of that call's wait.
     const beganAt = locked.outer === undefined && keys.length === 1 ? undefined : performance.now();
     try {
       if (around?.isEnding === true) await around.decided();
       if (locked.outer !== undefined || keys.length > 1) {
         const strategies = keys.map((key) => this.check(locked, key));
         ahead = KeyPrefetch.of(locked, strategies);
-        // An event would keep its turn at its first keys for minutes.
+        // Event handlers don't wait for several keys in one request, because a handler would block its first keys for minutes meanwhile.
         if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
           later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
             this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, signal), outer),
@@ -203,7 +206,8 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // The transaction has ended meanwhile. A parallel call may now have that turn and wait for this key, so start again.
+          // The transaction has ended since the turn was postponed. A parallel call may have taken that turn and be waiting for this key,
+          // which would be a deadlock. So the call releases everything and starts again.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
@@ -224,7 +228,10 @@ export class LockAcquirer {
     return locked;
   }
 
-  /** Checks one key before the call waits for any, so that a call that can never get its last lock fails at once. Returns its strategy. */
+  /**
+   * Validates one key before the call waits for any, so that a call that can never get its last lock fails at once. Returns the key's
+   * strategy.
+   */
   private check(locked: LockedCall, { key, typed }: CallKey): LockStrategy {
     const strategy = this.strategyOf(
       locked.label,
@@ -234,14 +241,14 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
-    // The transactions around must not commit while a call waits for its turn at their key.
+    // The key is borrowed from a caller. The transactions around this call must not commit while the call waits for its turn at the key.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
     return strategy;
   }
 
-  /** Whether the call will join a transaction around it. It waits for its turns after that: see {@link LockedCall}. */
+  /** Whether the call will join an outer transaction. Such a call waits for its turns only after joining: see {@link LockedCall}. */
   private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
     if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
@@ -257,7 +264,8 @@ export class LockAcquirer {
   ): Promise<Hold> {
     if (lenderOf(locked.outer, facts.strategy, key.key) !== undefined)
       return this.acquireInTree(locked, facts, undefined);
-    // Only the lease of a strategy that locks in a transaction tells whether that is the one around the call.
+    // Inside a transaction whose end the library can't see, the lock would be released before the commit, so the call throws. A strategy
+    // such as `typeormLock()` may join that transaction, but only the granted lease tells whether it did.
     const isInUnseen = this.isInUnseenTransaction(facts);
     if (isInUnseen && facts.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);
@@ -309,7 +317,7 @@ export class LockAcquirer {
   /**
    * Gets a key for a nested call: from a call or transaction around it, or else from the store.
    *
-   * @param report - undefined if a caller has the key
+   * @param report - undefined if an outer call holds the key, because borrowing from a caller emits no events
    */
   private acquireInTree(
     locked: LockedCall,
@@ -321,7 +329,7 @@ export class LockAcquirer {
     const { order, events } = this.app;
     if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
     const askedAt = performance.now();
-    // The tree asks the store at once, unless a parallel call is asking for the same key.
+    // `acquireNested` calls `acquireFromStore` synchronously, unless a parallel call is requesting the same key. This flag tells which.
     let isDelayed = false;
     const obtaining = acquireNested(locked.outer, {
       call: locked,
@@ -392,7 +400,8 @@ export class LockAcquirer {
     const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
     const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
     const strategy = this.strategyOf(call.label, options, name);
-    // Beside a default that names a data source, the option switches that other transaction off.
+    // `transaction: false` is an error with a lock that is always a transaction. The exception is a default that names a data source,
+    // because the option then switches off the transaction on that data source.
     if (
       strategy.locksInTransaction === true &&
       !call.isStream &&
@@ -411,14 +420,21 @@ export class LockAcquirer {
     };
   }
 
-  /** @throws {LockConfigurationError} the call can never get a lock of this strategy. */
+  /**
+   * Returns the named strategy.
+   *
+   * @throws {LockConfigurationError} the call has `limit` or `shared`, and the strategy doesn't support them.
+   */
   private strategyOf(label: string, options: ResolvedLockOptions, name: string): LockStrategy {
     const strategy = this.app.strategies.get(name);
     if (options.limit !== undefined && strategy.traits.limits !== true) throw limitsMissing(label, name);
     return strategy;
   }
 
-  /** Whether an exclusive lock is inside a transaction whose end the library can't see. That of a test is never committed. */
+  /**
+   * Whether a call requests an exclusive lock inside a transaction whose end the library can't see. Test doubles are exempt, because a
+   * test's transaction is never committed.
+   */
   private isInUnseenTransaction({ request, strategy }: KeyRequest): boolean {
     const guardsRows = request.limit === undefined && strategy.isOfTest !== true;
     return guardsRows && this.app.coordinator.isActive() && scopeAround() === undefined;
@@ -443,7 +459,11 @@ function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLeas
   return { key: request.key, lease, strategy, strategyName: event.strategy, limit: request.limit };
 }
 
-/** An event whose first lock is a transaction keeps a connection. So it waits for further keys like any call, and then begins again. */
+/**
+ * Turns an event handler's request into an ordinary one with a short wait. If the handler's first lock is a transaction, the handler
+ * occupies a connection, and must not wait for its further keys for minutes. After a timeout, the handler releases its locks and starts
+ * again.
+ */
 function asOrdinary(facts: KeyRequest): KeyRequest {
   const { request, wait } = facts;
   const waitTime =
@@ -468,7 +488,7 @@ function reportOf(hold: Hold | undefined): LockReporter | undefined {
   return hold?.listener instanceof LockReporter ? hold.listener : undefined;
 }
 
-/** Runs work inside the transactions of locks, so that further locks join them. */
+/** For locks that are transactions: runs work inside those transactions, so that the call's further locks join them. */
 function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Promise<T> {
   return holds.reduceRight<() => Promise<T>>((inner, { granted }) => {
     const { transaction } = granted.lease;
@@ -476,7 +496,10 @@ function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Pr
   }, work)();
 }
 
-/** The start-up checks find it too, unless the strategy depends on the arguments of the call. */
+/**
+ * The error for `limit` or `shared` on a strategy that supports neither. The startup checks throw it too, unless the strategy depends on
+ * the arguments of the call.
+ */
 export function limitsMissing(label: string, strategy: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} has limit or shared, and its strategy "${strategy}" lets one call at a time hold a lock. ` +
@@ -485,5 +508,5 @@ export function limitsMissing(label: string, strategy: string): LockConfiguratio
   );
 }
 
-/** A lease shorter than this would be renewed in a hot loop. */
+/** A short `holdAtMost` lowers the `ttl`, but not below this many milliseconds, because the lease would be renewed in a hot loop. */
 const SHORTEST_TTL = 100;

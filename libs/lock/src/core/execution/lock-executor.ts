@@ -28,37 +28,41 @@ import { adviceOnUnit } from '../diagnostics/wait-advice.js';
 import { RollbackWarning } from '../diagnostics/rollback-warning.js';
 import { LoadShedder } from './load-shedder.js';
 
-/** What a {@link LockExecutor} works with. */
+/** The dependencies of a {@link LockExecutor}. */
 export interface LockExecutorParts extends LockAcquirerParts {
-  /** Replaces the `transaction` of a call whose lock is a transaction, or would be one without `replaceLocks`. */
+  /**
+   * Returns a value that overrides the option `transaction`, for a call whose lock is a transaction, or would be one if a test had not used
+   * `replaceLocks`.
+   */
   readonly implicitTransaction?: (call: CallSpec, options: ResolvedLockOptions) => string | false | undefined;
 }
 
 /**
  * Runs a locked call. This file is the place to start reading `core/`, which imports no store, no SQL and no ORM:
  *
- *     method/                 the decorator makes the keys from the arguments, and its object's LockHost passes the call on
- *     calls/
+ *     decorators/             the decorator builds the keys from the arguments, and the injected LockHost passes the call on
+ *     runtime/
  *       LockRuntime           builds the parts below, and adds the features: batches, event handlers, listeners and the shutdown
- *       LockExecutor          takes the locks, runs the method, and answers as the options say
- *         LoadShedder         refuses a call when too many are waiting
+ *     execution/
+ *       LockExecutor          takes the locks, runs the method, and handles failures as the options say
+ *         LoadShedder         rejects a call when too many are waiting
  *         LockAcquirer        takes the locks of one call, one after another: from the tree of calls, or from a strategy
- *           LockReport        tells what happens to each lock, by events and in LockTracker
- *           WaitPolicy        lets those features delay a call, or change its request. Only an interface here
+ *           LockReporter      reports what happens to each lock, by events and in LockTracker (diagnostics/)
+ *           WaitPolicy        lets the features delay a call, or change its request. Only an interface here
  *         LockedCall          the life of one call: hold → run the method → commit → release
- *           Lease             what the method sees of it
- *           Coordinator       begins and commits its transactions. Only an interface here
- *     tree/                   which calls and transactions the running code is inside, and which locks it can borrow from them
+ *           Lease             what the method sees of the call (call/)
+ *           Coordinator       begins and commits the call's transactions. Only an interface here (call/)
+ *     call-tree/              which calls and transactions the running code is inside, and which locks it can borrow from them
  *
- * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews it, and reports its loss.
- * `LockStrategyProvider` chooses one per key.
+ * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews the lock, and reports a loss.
+ * `LockStrategyProvider` chooses one strategy per key.
  *
- * A call waits for each lock, holds it, and releases it. Or it fails, because the lock is busy, unavailable or lost. A failed
- * release never replaces the method's error. It replaces the result only if the lock is a transaction, and its commit fails or a
- * subscriber throws after that commit.
+ * A call waits for each lock, holds it, and releases it. Or the call fails, because a lock is busy, unavailable or lost. A failed release
+ * never replaces the method's error. A failed release replaces the method's result only if the lock is a transaction, and its commit fails
+ * or a subscriber throws after that commit.
  *
- * In this file, read `run`, `takeAndRun` and `runAndRelease` first. The executor imports no feature. Some of its steps are public
- * because a batch takes its locks once for many calls, and so runs those steps separately.
+ * In this file, read `run`, `takeAndRun` and `runAndRelease` first. The executor imports no feature. Some of its steps are public because a
+ * batch takes its locks once for many calls, and so runs those steps separately.
  */
 export class LockExecutor {
   readonly acquirer: LockAcquirer;
@@ -70,7 +74,10 @@ export class LockExecutor {
     this.loadShedder = new LoadShedder(app.calls.waiting);
   }
 
-  /** Takes the locks and leaves their release to the caller. It ignores the defaults of `transaction` and `whenUnavailable`, because there is no method to run. */
+  /**
+   * Takes the locks and leaves their release to the caller. The defaults of `transaction` and `whenUnavailable` are ignored, because there
+   * is no method to run.
+   */
   acquire(call: CallSpec): Promise<Lease> {
     return this.acquireWith(call, this.app.defaults);
   }
@@ -126,7 +133,7 @@ export class LockExecutor {
     } catch (error) {
       return this.handleAcquireFailure(error, call, options, work);
     }
-    // `await` saves two promises per call.
+    // `return await` looks needless, but saves two promises per call.
     return await this.runInstrumented(locked, call, work);
   }
 
@@ -146,7 +153,8 @@ export class LockExecutor {
     if (instrumentation === undefined) return this.runAndRelease(locked, work);
     const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
     let isReleased = false;
-    // An instrumentation that queues work may begin it after a time-out, so that work takes the locks again.
+    // A `hold()` hook that queues the work may time out, which releases the locks, and still begin the work later. The work then has to
+    // take the locks again.
     const begin = async (): Promise<T> =>
       this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
     const refused = async (refusal: unknown): Promise<never> => {
@@ -168,7 +176,7 @@ export class LockExecutor {
     isBatch = false,
   ): Promise<T> {
     const { whenLost, noRollbackFor } = locked.options;
-    // A call that runs without its lock has no implicit transaction.
+    // A call that runs without its lock (`whenUnavailable: 'run'`) gets no transaction either.
     const transaction = locked.holds.length > 0 && locked.options.transaction;
     let hasFailedAfterLoss = false;
     const method = async (layer?: MethodHooks): Promise<T> => {
@@ -181,7 +189,7 @@ export class LockExecutor {
         if (locked.methodEnd !== undefined && locked.deferredError !== undefined) throw locked.deferredError;
         return rejectLazyResult(result, locked.label);
       } catch (error) {
-        // Read before the rollback, which may itself end a lock.
+        // The loss is checked before the rollback, because the rollback may itself end a lock.
         hasFailedAfterLoss = locked.isLost;
         const finishing = locked.transactions.beforeRollback();
         if (finishing !== undefined) await finishing;
@@ -195,7 +203,8 @@ export class LockExecutor {
     try {
       result = await locked.run(transaction === false ? method : () => locked.transactions.runFenced(method));
       if (locked.deferredError !== undefined) throw locked.deferredError;
-      // With `transaction`, `runFenced` has checked the lock after the method. A later loss doesn't undo a commit.
+      // Only a call without a transaction checks for a lost lock here. With a transaction, `runFenced` has checked before the commit, and a
+      // later loss doesn't undo that commit.
       if (transaction === false && whenLost === 'throw' && locked.isLost)
         throw lossWithResult(locked.signal.reason, result);
     } catch (error) {
@@ -210,7 +219,7 @@ export class LockExecutor {
     throw locked.failure.error;
   }
 
-  /** The locks could not be taken: answers as `whenBusy` and `whenUnavailable` say. */
+  /** Handles a call that could not get its locks, as the options `whenBusy` and `whenUnavailable` say. */
   private async handleAcquireFailure<T>(
     error: unknown,
     call: CallSpec,
@@ -230,9 +239,10 @@ export class LockExecutor {
   ): Promise<T> {
     addAdvice(error, adviceOnUnit(call, waitTime, this.app.defaults));
     if (whenBusy === 'throw') throw error;
-    // The types of the decorator and of the service check that the answer fits the method.
+    // The cast is safe, because the types of the decorator and of `LockService` check that `whenBusy` returns the method's result type.
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
-    // A skipped call counts on a holder to do the work, but in a grace period there may be none. A tick has its own retries.
+    // A skipped call relies on the holder to do the work. In the grace period after a restart of Redis there may be no holder, so the call
+    // throws instead. The run of a claimed tick is exempt, because it has its own retries.
     if (error.isGracePeriod === true && call.asksAgain === undefined) throw error;
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;
@@ -245,7 +255,10 @@ function resolve({ label, options }: CallSpec, defaults: LockDefaults | undefine
   return resolved;
 }
 
-/** Runs a method with `noRollbackFor`. A listed error counts as a return, and is kept in `failure` until the locks are released. */
+/**
+ * Runs a method with `noRollbackFor`. An error that the option lists counts as a normal return, so that the transaction commits. The error
+ * is stored in `locked.failure`, and is thrown after the locks are released.
+ */
 async function catchListed<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
   try {
     return await work(locked.lease);
@@ -256,7 +269,10 @@ async function catchListed<T>(locked: LockedCall, work: (lease: Lease) => Promis
   }
 }
 
-/** Refuses an Observable or a generator, because its work begins when the caller reads it, after the release. */
+/**
+ * Throws if a locked method has returned an Observable or a generator, because their work would begin only when the caller reads them,
+ * after the release. Returns any other result.
+ */
 export function rejectLazyResult<T>(result: T, label: string): T {
   if (typeof result === 'object' && types.isGeneratorObject(result)) {
     throw new LockConfigurationError(
@@ -265,7 +281,7 @@ export function rejectLazyResult<T>(result: T, label: string): T {
         'transaction, lock the route with DistributedLockInterceptor.of().',
     );
   }
-  // A mock that has every method also has those of an Observable. Its prototype doesn't.
+  // An automatic mock has every method, so it looks like an Observable. The mock's prototype doesn't, so the prototype is checked too.
   if (!isObservable(result) || !isObservable(Object.getPrototypeOf(result))) return result;
   throw new LockConfigurationError(
     `${label} returned an Observable, to which its caller could subscribe only after the lock is released. The method ` +

@@ -1,3 +1,4 @@
+/** Builds the strategies that `LockModule` is configured with, and chooses the strategy for each key. */
 import { Inject, Injectable } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { unbound } from '../../utils/provider-proxies.js';
@@ -15,15 +16,18 @@ import { isTableError } from '../../contracts/internal/table-errors.js';
 /** The name of the strategy that `forRoot({ strategy })` configures. */
 export const DEFAULT_STRATEGY = 'default';
 
-/** The injection token of the provider that the library asks. It is complete even if the application has provided only `nameFor`. */
+/**
+ * The injection token of the strategy provider that the library uses. That provider has all methods, even if the application's own provider
+ * implements only `nameFor`.
+ */
 export const STRATEGY_PROVIDER = Symbol.for('nestjs-distributed-lock:strategy-provider');
 
 /** What the strategies of one application are built from. */
 export interface LockStrategyProviderOptions {
   readonly factories: Readonly<Record<string, LockStrategyFactory>>;
-  /** Finds an instance of the application's by its injection token. */
+  /** Finds one of the application's providers by its injection token. */
   readonly resolve: <T>(token: unknown) => T;
-  /** How long a shut-down waits for holders (milliseconds). */
+  /** How long a shutdown waits for holders (milliseconds). */
   readonly shutdownTimeout?: number;
 }
 
@@ -38,9 +42,12 @@ export interface LockStrategyProviderOptions {
 export class LockStrategyProvider {
   private readonly options: LockStrategyProviderOptions;
   private readonly built = new Map<string, LockStrategy>();
-  /** The names of strategies by the first segments that they claim, as written and as {@link storedStartOf} has them. */
+  /**
+   * Maps each first key segment that a strategy lists in `resources` to that strategy's name. Each segment is in the map as written, and as
+   * {@link storedStartOf} returns it.
+   */
   private claims: ReadonlyMap<string, string> | undefined;
-  /** The errors of the strategies that have missed a table in the last {@link connect}, by name. */
+  /** The strategies whose table was missing in the last {@link connect}, with their errors, by name. */
   private readonly withoutTable = new Map<string, unknown>();
 
   /** Given another provider, it has the strategies of that one. So a subclass changes only the choice among them. */
@@ -48,7 +55,7 @@ export class LockStrategyProvider {
     this.options = 'factories' in options ? options : optionsToShare(options);
   }
 
-  /** How long a shut-down waits for holders (milliseconds). */
+  /** How long a shutdown waits for holders (milliseconds). */
   get shutdownTimeout(): number {
     return this.options.shutdownTimeout ?? DEFAULT_SHUTDOWN_TIMEOUT;
   }
@@ -71,14 +78,14 @@ export class LockStrategyProvider {
    * `resources` have the key's first segment, then the default.
    *
    * An override must give the same answer on every server, and call `super.nameFor()` for other keys, or `resources` is bypassed.
-   * The checks at the start also call it with a first segment alone, a template, or an empty key.
+   * The checks at startup also call it with a first segment alone, a template, or an empty key.
    */
   nameFor(key: string, requested?: string): string {
     return requested ?? this.claimantOf(key);
   }
 
   /**
-   * {@link nameFor} of all keys of a resource, for the checks at the start. Undefined if it depends on the whole key.
+   * {@link nameFor} of all keys of a resource, for the checks at startup. Undefined if it depends on the whole key.
    *
    * @param mayGuess - whether to take what the application's own `nameFor` answers to a bare resource or a template
    * @internal
@@ -91,14 +98,14 @@ export class LockStrategyProvider {
       const name = this.nameFor(resource, requested);
       return this.names.includes(name) ? name : undefined;
     } catch {
-      // A provider that chooses per tenant may refuse a key without one.
+      // A custom `nameFor` that chooses by tenant may throw for a key without a tenant.
       return requested ?? this.claimantOf(resource);
     }
   }
 
   /** Builds and connects all of them. If some have missed a table, the next call connects only those. */
   async connect(): Promise<void> {
-    // Now, so that wrong `resources` fail the start, and not the first call.
+    // The claims are read here, so that a mistake in `resources` fails the startup, and not the first call.
     this.claims ??= this.readClaims();
     const { withoutTable } = this;
     const names = withoutTable.size > 0 ? [...withoutTable.keys()] : this.names;
@@ -107,7 +114,7 @@ export class LockStrategyProvider {
       try {
         await this.get(name).connect?.();
       } catch (error) {
-        // It must not hide the error of another strategy, which no migration mends.
+        // A missing table is reported last, so that it doesn't hide another strategy's error, which no migration would fix.
         if (!isTableError(error)) throw error;
         withoutTable.set(name, error);
       }
@@ -117,7 +124,7 @@ export class LockStrategyProvider {
   }
 
   rejectWaiters(): void {
-    // The shut-down must go on, and close the strategies.
+    // Errors are only logged, because the shutdown must continue and close the strategies.
     const log = (error: unknown): void => new Logger('DistributedLock').error(error);
     for (const strategy of this.built.values()) {
       try {
@@ -135,7 +142,7 @@ export class LockStrategyProvider {
   private claimantOf(key: string): string {
     this.claims ??= this.readClaims();
     if (this.claims.size === 0) return DEFAULT_STRATEGY;
-    // All spellings of a key need one strategy, also if its first segment has a value.
+    // All spellings of a key must get the same strategy, even if the first segment contains a value. So the normalized form is tried too.
     return this.claims.get(resourceOf(key)) ?? this.claims.get(storedStartOf(key)) ?? DEFAULT_STRATEGY;
   }
 
@@ -177,13 +184,20 @@ export class LockStrategyProvider {
   }
 }
 
-/** The strategies of one application. Not public: it is the injection token that stays when the application replaces the provider. */
+/**
+ * The module's own strategies. This class is internal: it is the injection token that still resolves when the application replaces
+ * `LockStrategyProvider`.
+ */
 export class LockStrategies extends LockStrategyProvider {}
 
-// Nest passes the module's strategies to the provider, or to its subclass. A decorator would run before their class exists.
+// Makes Nest pass the module's strategies to the constructor of `LockStrategyProvider` or a subclass. Written as a decorator, this would
+// run before the class `LockStrategies` exists.
 Inject(LockStrategies)(LockStrategyProvider, undefined, 0);
 
-/** How the stored key begins. The colon in front tells it from a resource, and one at the end shows that more segments follow. */
+/**
+ * The first segment of the normalized key: `:stock:` for `stock:7`, and `:stock` for `stock`. The leading colon keeps the result from
+ * colliding with a resource as written, and a trailing colon shows that more segments follow.
+ */
 function storedStartOf(key: string): string {
   const stored = isOverlong(key) ? key : storedKey(key);
   return `:${stored.slice(0, resourceOf(stored).length + 1)}`;

@@ -18,7 +18,7 @@ import { Lease, type LeasedCall } from '../call/lease.js';
 import { removeListenersAfter } from './signal-cleanup.js';
 import { weakFollowerOf } from './weak-signal.js';
 
-/** How long a non-waiting call waits for a release that its strategy makes in the background. */
+/** How long a call with `waitTime: 0` waits for a release that its strategy makes in the background: see `finish`. */
 const MAX_RELEASE_WAIT_MS = 250;
 
 /** What the calls of one application share. */
@@ -29,53 +29,58 @@ export interface LockedCallParts {
 }
 
 /**
- * The life of one call. `Lease` is what its method sees of it.
+ * The state of one locked call, from its first lock to its release. The locked method sees this object through its `Lease`.
  *
- *     taking ──► holding ──► releasing: it commits and leaves its holds. The last borrower of a lock releases that.
+ *     taking ──► holding ──► releasing: the call commits and leaves its holds. The last borrower of a lock releases that lock.
  *
- * A call is **done** when its work has ended, or when its caller has released it. Its locks may last longer. Like every node of the
- * tree, it is **over** when code that it has started no longer runs inside it.
+ * A call is **done** when its work has ended, or when its caller has released the lease. Its locks may last longer. Like every node of the
+ * tree, a call is **over** when un-awaited code that it has started no longer counts as running inside it.
  *
  * - A call commits its own transaction before it releases its locks: the next holder must read what was written.
- * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In another order, parallel
- *   calls deadlock.
+ * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In any other order, parallel calls
+ *   deadlock.
  * - A lost lock ends the call's transaction at once, whether or not the method returns, unless the commit is under way.
  *
- * Read `add`, `hold`, `run`, `finish` and `release`, in this order.
+ * Read `add`, `markAcquired`, `run`, `finish` and `release`, in this order.
  */
 export class LockedCall implements Lender, LeasedCall {
   readonly kind = 'call';
-  /** The frame of its caller. Cleared when it is done, for the garbage collector. */
+  /** The frame of the code that made this call. Cleared when the call is done, so that the outer calls can be garbage collected. */
   outer: Frame | undefined = activeFrame();
   readonly holds: Hold[] = [];
   placeInPool: object | undefined;
   poolWait: PoolWait | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
-  /** One hold per database transaction that this call must enter. `typeormLock()` puts several keys into one. */
+  /**
+   * For locks that are transactions: one hold for each transaction that the work must run in. `typeormLock()` puts several keys into one.
+   */
   transactionHolds: readonly Hold[] = NO_HOLDS;
-  /** Its holds by key. Undefined with one key, which needs no map. */
+  /** The call's holds by key. Undefined for a call with one key, which needs no map. */
   private readonly holdsByKey: Map<string, Hold> | undefined;
   private ownLease: Lease | undefined;
   private ownTransactions: CallTransactions | undefined;
   private state: 'taking' | 'holding' | 'releasing' = 'taking';
-  /** How its work, or its commit, has ended. Only {@link runAndRecordOutcome} sets `succeeded`, without which a lock's transaction is rolled back. */
+  /**
+   * How the call's work or its commit has ended. If the lock is a transaction, it is committed only after `succeeded`, which only
+   * {@link runAndRecordOutcome} sets.
+   */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
-  /** Whether one of its locks is a transaction that the release ends. */
+  /** Whether one of the call's locks is a transaction that the release must commit or roll back, as with `typeormLock()`. */
   private endsTransaction = false;
   /** Number of calls of {@link runAndRecordOutcome} whose work has not ended, as with an un-awaited `lease.run()`. */
   private running = 0;
-  /** Number of running writes that keep its locks, such as an un-awaited `manager.save()`: see {@link beginWrite}. */
+  /** The number of running writes that keep the call's locks held, such as an un-awaited `manager.save()`: see {@link beginWrite}. */
   private writes = 0;
-  /** Releases the locks. Set while the call is done, and only those writes keep them. */
+  /** Releases the locks when the last un-awaited write ends. Set only while the call is done and such writes keep the locks held. */
   private afterWrites: (() => void) | undefined;
-  /** Its `holdAtMost`. */
+  /** The timer for the option `holdAtMost`. */
   private timeLimit: TimeLimit | undefined;
   private combinedSignal: AbortSignal | undefined;
   private follower: AbortController | undefined;
   private removingListeners: Promise<void> | undefined;
   private releasing: Promise<void> | undefined;
-  /** True once its work has ended, or its caller has released it. Its locks may still be held. */
+  /** True once the call's work has ended, or its caller has released the lease. The locks may still be held. */
   isDone = false;
   args: readonly unknown[] | undefined;
   heldSince = Infinity;
@@ -83,9 +88,9 @@ export class LockedCall implements Lender, LeasedCall {
   notFoundErrors: Set<unknown> | undefined;
   failure: { readonly error: unknown } | undefined;
   private whenDone: Latch<void> | undefined;
-  /** Whether its method runs. Never true for `acquire()` and `lead()`. */
+  /** Whether the locked method is running at the moment. Never true for `acquire()` and `lead()`, which have no method. */
   isInMethod = false;
-  /** Set once a listener waits for the end of its method: see `listener-delay.ts`. */
+  /** Set once an event listener waits for this call's method to end: see `listener-delay.ts`. */
   methodEnd: Latch<void> | undefined;
   commitsWithSender = false;
 
@@ -109,7 +114,7 @@ export class LockedCall implements Lender, LeasedCall {
     return (this.ownLease ??= new Lease(this));
   }
 
-  /** Made on demand, because most calls have no transaction. */
+  /** Created on first use, because most calls have no transaction. */
   get transactions(): CallTransactions {
     return (this.ownTransactions ??= this.app.coordinator.transactionsOf(this));
   }
@@ -140,13 +145,16 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   get signal(): AbortSignal {
-    // Read each time: this is how a strategy notices that a lease is over, though its timer is late.
+    // The signals are read even if `combinedSignal` is cached. Reading lets a strategy notice an expired lease whose timer is late.
     const { holds } = this;
     const signals = holds.length === 1 ? holds[0].signals : holds.flatMap((hold) => hold.signals);
     return (this.combinedSignal ??= signals.length === 1 ? signals[0] : AbortSignal.any([...signals]));
   }
 
-  /** {@link signal} for the application, whose listeners don't outlast the locks. */
+  /**
+   * The signal that the application gets as `lease.signal`. It aborts with {@link signal}, but its listeners must not keep the call in
+   * memory after the locks have ended: see `weak-signal.ts` and `signal-cleanup.ts`.
+   */
   get signalOfLease(): AbortSignal {
     const { signal, holds } = this;
     if (holds.length === 1 && signal === holds[0].granted.lease.signal) return signal;
@@ -155,7 +163,7 @@ export class LockedCall implements Lender, LeasedCall {
       return signal;
     }
     this.follower ??= weakFollowerOf(signal);
-    // An earlier listener may read it before the follower has heard of the loss.
+    // An earlier abort listener may read this getter before the follower's own listener has run, so the abort is forwarded here too.
     if (signal.aborted) this.follower.abort(signal.reason);
     return this.follower.signal;
   }
@@ -172,13 +180,17 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   lendable(strategy: LockStrategy, key: string): Hold | undefined {
-    // The `afterInsert` subscriber of an un-awaited `save()` may want the key that this write keeps.
+    // A call that is done still lends its key while an un-awaited `save()` keeps it held, because an `afterInsert` subscriber may need the
+    // key.
     if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
     const hold = this.holdFor(key);
     return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
   }
 
-  /** A key that names a row is taken as it was typed. */
+  /**
+   * Finds the hold for a key as the application wrote it. Most keys are held in normalized form, but a key that names a row is held as
+   * written.
+   */
   holdOf(typed: string): Hold | undefined {
     return this.holdFor(typed) ?? this.holdFor(storedKey(typed, this.options));
   }
@@ -188,7 +200,9 @@ export class LockedCall implements Lender, LeasedCall {
     return hold?.granted.key === key ? hold : undefined;
   }
 
-  /** Adds a key that it has got. The key was taken inside its {@link transactionHolds}. */
+  /**
+   * Adds a hold that the call has just acquired. The acquirer has requested the key inside the transactions of {@link transactionHolds}.
+   */
   add(hold: Hold): void {
     const { key, strategy, lease } = hold.granted;
     const { transaction } = lease;
@@ -203,7 +217,7 @@ export class LockedCall implements Lender, LeasedCall {
       this.transactionHolds = [...this.transactionHolds, hold];
   }
 
-  /** Called when it has all its keys. */
+  /** Called when the call has acquired all its keys. `holdAtMost` starts here, unless the call must still wait for a turn. */
   markAcquired(): void {
     this.state = 'holding';
     this.heldSince = performance.now();
@@ -214,7 +228,7 @@ export class LockedCall implements Lender, LeasedCall {
     if (!this.needsTurns) this.timeLimit?.start();
   }
 
-  /** Whether it has borrowed a key, and must still wait for the other borrowers. */
+  /** Whether the call has borrowed a key, and must still wait for its turn among the other borrowers. */
   get needsTurns(): boolean {
     return this.holds.some(needsTurn);
   }
@@ -226,7 +240,10 @@ export class LockedCall implements Lender, LeasedCall {
     this.timeLimit?.start();
   }
 
-  /** Resolves when the waiting listeners have made their calls, so that its commit and release wait for those. */
+  /**
+   * Called when the locked method has ended. Lets the waiting event listeners proceed, and resolves once they have made their locked calls,
+   * so that this call's commit and release wait for those calls.
+   */
   endMethod(): Promise<void> | undefined {
     this.isInMethod = false;
     this.methodEnd?.set();
@@ -241,12 +258,12 @@ export class LockedCall implements Lender, LeasedCall {
     };
   }
 
-  /** Undefined unless one of its locks is a transaction. */
+  /** The data layer's hooks around the method. Undefined unless one of the call's locks is a transaction. */
   get hooks(): MethodHooks | undefined {
     return this.transactionHolds.length > 0 ? this.transactions.hooks : undefined;
   }
 
-  /** Runs work inside the call, and inside the transactions that its locks are. */
+  /** Runs work inside this call's frame. If any of the locks are transactions, the work also runs inside those transactions. */
   run<T>(work: () => Promise<T>): Promise<T> {
     const refusal = this.refusal();
     if (refusal !== undefined) return Promise.reject(refusal);
@@ -255,7 +272,7 @@ export class LockedCall implements Lender, LeasedCall {
       : this.runInLockTransactions(work);
   }
 
-  /** Notes how the work ended, because that decides between commit and rollback. */
+  /** Runs work and records whether it succeeded, because that decides between commit and rollback at the release. */
   private async runAndRecordOutcome<T>(work: () => Promise<T>): Promise<T> {
     const run = this.endsTransaction ? undefined : { hasFailed: false, hasEnded: false };
     this.running += 1;
@@ -263,7 +280,8 @@ export class LockedCall implements Lender, LeasedCall {
       const result = await this.runInLockTransactions(work, run);
       const settling = this.isReleasedByCaller ? undefined : this.transactions.settle();
       if (settling !== undefined) await settling;
-      // The lease may have ended meanwhile, or other work may have failed.
+      // While the work ran, the lease may have ended, or a parallel `lease.run()` may have failed. Nothing will be committed then, so
+      // throw.
       const refusal = this.endsTransaction ? this.refusal() : undefined;
       if (refusal !== undefined) throw refusal;
       this.result = 'succeeded';
@@ -295,9 +313,9 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * The error for its caller. The error of a lost lock says so if the call's work was rolled back for certain.
+   * Returns the error that the caller gets. The error of a lost lock is extended if the call's work was certainly rolled back.
    *
-   * @param isAfterLoss - whether the work has failed after the loss of a lock. That loss is logged unless the error tells it.
+   * @param isAfterLoss - whether the work failed after a lock was lost. The loss is then logged, unless the error itself reports it.
    */
   explain(error: unknown, isAfterLoss = false): unknown {
     const explained = this.transactions.explain(error);
@@ -316,8 +334,9 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * The work has ended, so this releases the locks. It doesn't wait for a strategy that releases in the background, which saves a round
-   * trip. A non-waiting call does wait, because its client's next request could find the lock busy on another server.
+   * Called when the work has ended, and releases the locks. If the strategy releases in the background, the call returns without waiting
+   * for the release, which saves a round trip. A call with `waitTime: 0` does wait, because its client's next request could find the lock
+   * still busy on another server.
    */
   finish(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
@@ -327,7 +346,10 @@ export class LockedCall implements Lender, LeasedCall {
     return this.options.waitTime === 0 ? withTimeout(MAX_RELEASE_WAIT_MS, released) : Promise.resolve();
   }
 
-  /** Rejects only if the lock is a transaction whose work succeeded: it could not be committed, or a subscriber threw after the commit. */
+  /**
+   * Commits if the lock is a transaction, and releases the locks. Rejects only if the work succeeded but the commit failed, or a subscriber
+   * threw after the commit.
+   */
   release(): Promise<void> {
     this.state = 'releasing';
     if (this.isReleasedByCaller) this.becomeDone();
@@ -337,9 +359,9 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * A call without a transaction returns without waiting for un-awaited work. If a write, `query()` or `transaction()` of TypeORM still
-   * runs, the locks stay held for up to one `ttl`, so that the next holder reads that write. The library can't see the writes of other
-   * clients.
+   * Releases the locks of a call without a transaction, which returns without waiting for un-awaited work. If a write, `query()` or
+   * `transaction()` of TypeORM is still running, the locks stay held for up to one `ttl`, so that the next holder reads that write. The
+   * library can't see the un-awaited writes of other database clients.
    */
   private leaveAfterWrites(): Promise<void> {
     if (this.writes === 0) return this.leaveHolds();
@@ -361,7 +383,7 @@ export class LockedCall implements Lender, LeasedCall {
 
   private leaveHolds(): Promise<void> {
     const { holds, timeLimit } = this;
-    // The limit also holds for un-awaited calls that borrow a lock.
+    // The `holdAtMost` timer runs until the holds have ended, because it also limits un-awaited nested calls that borrow a lock.
     if (timeLimit !== undefined)
       void Promise.all(holds.map((hold) => hold.ended())).then(() => timeLimit.stop());
     const only = holds.length === 1 ? holds[0] : undefined;
@@ -394,13 +416,14 @@ export class LockedCall implements Lender, LeasedCall {
         key: this.key,
         strategy: this.holds[0]?.granted.strategyName,
       });
-      // The stack of a timer doesn't show which method took too long.
+      // The error is created in a timer, whose stack trace would not show which method took too long.
       reason.stack = `${String(reason)}\n    at ${this.label} (<anonymous>)`;
       return reason;
     };
     const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
       for (const hold of this.holds) {
-        // A transaction around the call would keep the lock for as long as the method hangs.
+        // If an outer transaction keeps the lock, ending the hold is not enough: the lock would stay held for as long as the method hangs.
+        // So that transaction is rolled back.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
         const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
         if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)
@@ -412,7 +435,7 @@ export class LockedCall implements Lender, LeasedCall {
     for (const hold of this.holds) hold.timeLimits = [...hold.timeLimits, limit];
   }
 
-  /** Why no work can run inside this call, or be committed. */
+  /** The error that forbids running or committing more work in this call, as after a lost or released lock. Undefined if work may run. */
   private refusal(): Error | undefined {
     if (this.endsTransaction && this.result === 'failed') {
       return this.notOwned('is to be rolled back, because work inside it failed');
@@ -433,7 +456,10 @@ export class LockedCall implements Lender, LeasedCall {
   }
 }
 
-/** Maps the `transaction` of a lease to that of the call's first lease in the same database transaction. */
+/**
+ * Several leases of one call may share a database transaction, each with its own `lease.transaction` object. This maps each such object to
+ * that of the first lease.
+ */
 const firstInTransaction = new WeakMap<LeaseTransaction, LeaseTransaction>();
 const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>
   firstInTransaction.get(transaction) ?? transaction;

@@ -6,20 +6,20 @@ import type { LockedCall } from './locked-call.js';
 import type { TrackedLock, LockTracker } from '../diagnostics/lock-tracker.js';
 
 /**
- * The keys that a call takes after its first key of `typeormLock()`, in the same transaction. That strategy waits for them during the
- * request for the first key, while the call has no connection yet.
+ * Tracks which key a call with several keys of `typeormLock()` is waiting for. That strategy waits for the call's later keys during the
+ * request for the first key, while the call has no connection yet. It then locks all of them in one transaction.
  *
- * Warnings, events and the live page must name the key that is busy. So each key has its own {@link TrackedLock}, and all but one are
- * paused. A later key's goes on when the call asks for that key.
+ * Warnings, events and the dashboard must name the key that is actually busy. So each key has its own {@link TrackedLock}, and all but one
+ * are paused. The wait for a later key is resumed when the call requests that key.
  */
 export class MultiKeyWaits implements LaterKeys {
   readonly keys: readonly string[];
   private readonly waits = new Map<string, TrackedLock>();
-  /** The wait that is not paused. Undefined outside {@link during}. */
+  /** The wait for the key that the strategy is currently waiting for. Undefined outside {@link during}. */
   private current: TrackedLock | undefined;
 
   /**
-   * Undefined if the call has no such keys.
+   * Returns undefined unless the call has further keys of `typeormLock()` directly after its first key of that strategy.
    *
    * @param begin - lists the call as a waiter for a key
    */
@@ -32,7 +32,7 @@ export class MultiKeyWaits implements LaterKeys {
     const at = strategies.findIndex((strategy) => strategy.locksInTransaction === true);
     if (at < 0) return undefined;
     const later = new Map<string, CallKey>();
-    // A key of another strategy ends them, because its holder may be waiting for one of the keys after it.
+    // The list stops at a key of another strategy, because that key's holder may be waiting for one of the keys after it.
     for (let next = at + 1; strategies[next] === strategies[at]; next += 1) {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
@@ -49,7 +49,10 @@ export class MultiKeyWaits implements LaterKeys {
     this.keys = [...later.keys()];
   }
 
-  /** Asks for the first key. An instrumentation may end this wait while the strategy's goes on. */
+  /**
+   * Runs the request for the first key, during which the strategy reports through `waitsFor`. An instrumentation may end the request while
+   * the strategy is still waiting.
+   */
   async during<T>(first: TrackedLock, ask: () => Promise<T>): Promise<T> {
     this.waits.set(this.first.key, (this.current = first));
     try {
@@ -68,12 +71,12 @@ export class MultiKeyWaits implements LaterKeys {
     this.calls.pause(current);
   }
 
-  /** The later key that an error of the request for the first key names, if any. */
+  /** If the request for the first key failed because of a later key, returns that later key. */
   keyOf(error: unknown): CallKey | undefined {
     return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;
   }
 
-  /** Goes on with the wait for a key, if the call has waited for it before. */
+  /** Resumes and returns the paused wait for a key. Undefined if the call has not waited for that key yet. */
   resume({ key }: CallKey): TrackedLock | undefined {
     const running = this.waits.get(key);
     if (running !== undefined) this.calls.resume(running);

@@ -1,26 +1,30 @@
 /**
- * A call that has borrowed a lock may leave a listener on its signal, which ends a subscription at a later loss. So it gets the combined
- * signal itself, which Node keeps for as long as it has a listener. This file removes those listeners when no lock is left to lose.
+ * Prevents a memory leak through `lease.signal`. A nested call that has borrowed a lock may leave an abort listener behind, for example to
+ * end a subscription if the lock is lost later. So such a call gets the combined signal of `AbortSignal.any` itself, which Node keeps in
+ * memory for as long as it has a listener. This file removes those listeners once all the call's locks have ended.
  */
 import { getEventListeners } from 'node:events';
 import type { Hold } from '../call-tree/hold.js';
 
-/** High, because `fetch()` leaves its listeners until a garbage collection. */
+/**
+ * From this number of ended calls on, a lock's list is swept for calls without listeners. The number is high, because `fetch()` leaves its
+ * listeners in place until a garbage collection.
+ */
 const MANY_CALLS = 5_000;
 
 interface EndedCall {
-  /** Weak, because Node still lists a listener after `onabort = null`. */
+  /** The reference is weak, because Node still lists a listener after `onabort = null`, so the sweep can't find every unused signal. */
   readonly signal: WeakRef<AbortSignal>;
-  /** Its locks that may still be held. */
+  /** The call's locks that may still be held. They are awaited from the last to the first. */
   readonly locks: Hold[];
 }
 
 const callsByLock = new WeakMap<Hold, EndedCalls>();
 
-/** Called when a borrower is done. */
+/** Called when a call that has borrowed a lock is done. Removes the listeners of its signal once all its locks have ended. */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!isHeard(signal)) return;
-  // It waits for its own locks first, because they keep it in memory.
+  // The call's own locks come last, and so are awaited first, because they keep the call in memory.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });
@@ -33,7 +37,10 @@ function waitForNextLock(call: EndedCall): void {
   calls.add(call);
 }
 
-/** The calls that wait for the end of one lock. It forgets those whose listeners are gone, because a leader can make millions. */
+/**
+ * The ended calls whose listeners are removed when one lock ends. Calls that have no listeners left are dropped from time to time, because
+ * a leader can make millions of nested calls under one lock.
+ */
 class EndedCalls {
   private calls: EndedCall[] = [];
   private sweepAt = MANY_CALLS;

@@ -1,14 +1,18 @@
 /**
- * Node keeps a signal of `AbortSignal.any` for as long as it has a listener, and with it all that the listener refers to. A release
- * aborts no signal, so a call that listens would never be collected. It therefore gets a plain signal, unless it borrows a lock:
- * see `signal-cleanup.ts`. Removing the listeners at its end would not do, because un-awaited work can add one later.
+ * Prevents a memory leak through `lease.signal`. Node keeps a signal of `AbortSignal.any` in memory for as long as it has a listener,
+ * together with everything that the listener refers to. A release aborts no signal, so a call with a listener would never be garbage
+ * collected. The call therefore gets a plain signal that follows the combined one, unless it borrows a lock: see `signal-cleanup.ts`.
+ * Removing the listeners when the call ends would not be enough, because un-awaited work can add a listener later.
  */
 
-/** Keeps a follower for as long as the application keeps its signal. */
+/** Keeps each following controller in memory for as long as the application keeps that controller's signal. */
 const followers = new WeakMap<AbortSignal, AbortController>();
 const collected = new FinalizationRegistry<() => void>((stopListening) => stopListening());
 
-/** A controller that aborts with the combined signal. That signal doesn't keep it in memory, so the caller must. */
+/**
+ * Returns a controller that aborts when `combined` aborts. `combined` refers to the controller only weakly, so the caller must keep a
+ * reference to it.
+ */
 export function weakFollowerOf(combined: AbortSignal): AbortController {
   const follower = new AbortController();
   if (combined.aborted) {
@@ -19,7 +23,7 @@ export function weakFollowerOf(combined: AbortSignal): AbortController {
   const stopListening = (): void => combined.removeEventListener('abort', abort);
   const abort = (): void => {
     stopListening();
-    // The stack of the reason may refer to the call, which the registry would then keep.
+    // The stack trace of the abort reason may refer to the call, which the registry would then keep in memory.
     collected.unregister(reference);
     reference.deref()?.abort(combined.reason);
   };

@@ -17,7 +17,7 @@ import { LockTracker } from '../diagnostics/lock-tracker.js';
 import { afterSender } from '../features/events/listener-delay.js';
 import { Shutdown } from './shutdown.js';
 
-/** What a {@link LockRuntime} works with. */
+/** The dependencies of a {@link LockRuntime}. */
 export type LockRuntimeParts = Omit<LockExecutorParts, 'calls' | 'followUps' | 'policy'>;
 
 /**
@@ -32,7 +32,7 @@ export type LockRuntimeParts = Omit<LockExecutorParts, 'calls' | 'followUps' | '
  */
 export class LockRuntime implements WaitPolicy {
   readonly defaults: LockDefaults | undefined;
-  /** What the calls of this process wait for, hold, and did lately. */
+  /** The calls of this application that wait for or hold a lock, and their recent history. */
   readonly calls = new LockTracker();
   /** The unfinished work of `afterCommit()` in the calls of this application. */
   readonly followUps = new FollowUps();
@@ -55,7 +55,10 @@ export class LockRuntime implements WaitPolicy {
     observer?.[OBSERVE]?.(calls);
   }
 
-  /** Runs one call of a locked method. It is a bound function, so that `LockHost` can call it past a proxy of this provider. */
+  /**
+   * Runs one call of a locked method. It is an arrow function, so that `LockHost` can call it without going through a proxy of this
+   * provider.
+   */
   readonly run = <T>(call: CallSpec, work: () => Promise<T>): Promise<T> =>
     call.eventSource === undefined ? this.runOnce(call, work) : this.runEvent(call, work);
 
@@ -73,13 +76,14 @@ export class LockRuntime implements WaitPolicy {
     return this.batches.run(call, call.batch, options) as Promise<T>;
   }
 
-  /** An emitter doesn't send a rejected event again, so `EventWaits` may make several attempts at the handler's call. */
+  /** Runs the call of an event handler. An emitter doesn't send a rejected event again, so `EventWaits` may make several attempts. */
   private async runEvent<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
     const options = this.executor.optionsOf(call);
-    // Refuses bad keys before the wait chooses a strategy by the first one.
+    // The result is unused: this throws for an invalid key, before `EventWaits` chooses a strategy by the first key.
     typedKeys(call);
     return this.eventWaits.run(call, {
-      // A manual transaction keeps its connection, also if it has no locks.
+      // A handler inside a manual transaction must not wait for minutes, because the transaction occupies a connection even if it has no
+      // locks.
       isOutermost: () =>
         this.isOutermost(call, options) &&
         !manualNodesAround(activeFrame()).some(({ isCertain }) => isCertain),
@@ -99,7 +103,7 @@ export class LockRuntime implements WaitPolicy {
     });
   }
 
-  /** Whether a call is inside no lock and no transaction. The mark of a manual transaction counts only once that has a lock. */
+  /** Whether a call is inside no lock and no transaction. A manual-transaction node counts only once its transaction has a lock. */
   private isOutermost(call: CallSpec, options: ResolvedLockOptions): boolean {
     const { coordinator } = this.app;
     const isInside = (node: TreeNode): boolean =>
@@ -120,8 +124,8 @@ export class LockRuntime implements WaitPolicy {
   }
 
   /**
-   * An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the shutdown has begun. A scheduled
-   * job that has claimed its tick may ask again after a rejection, because no other server will run that tick.
+   * An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the shutdown has begun. A scheduled job
+   * that has claimed its tick may retry after a rejection, because no other server will run that tick.
    */
   request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease> {
     if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, send);

@@ -12,9 +12,15 @@ import { Throttle } from '../../utils/log-throttle.js';
 
 const WARNING_INTERVAL_MS = 60_000;
 
-/** Refuses options of `LockService` that it would have to ignore, and warns of those that most likely don't work as they were meant. */
+/**
+ * Checks the options of `LockService` calls. Throws for options that would have to be ignored, and warns of options that most likely don't
+ * do what the caller meant.
+ */
 export class ServiceOptionChecks {
-  /** Set at the start, if the application's ORM loses updates under a lock alone. */
+  /**
+   * Set at startup if the application's ORM loses updates under a lock without a transaction. Each call must then set `transaction` to true
+   * or false, or it throws with this message.
+   */
   missingChoiceMessage: string | undefined;
   private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
   private readonly once = new Throttle(Infinity);
@@ -25,7 +31,9 @@ export class ServiceOptionChecks {
     private readonly coordinator: Pick<Coordinator, 'isActive'>,
   ) {}
 
-  /** @throws {LockConfigurationError} the call must say whether it has a transaction. */
+  /**
+   * @throws {LockConfigurationError} the application's ORM requires the option `transaction`, and neither the call nor the defaults set it.
+   */
   checkChoice({ label, options }: CallSpec): void {
     if (
       this.missingChoiceMessage !== undefined &&
@@ -34,17 +42,21 @@ export class ServiceOptionChecks {
       throw new LockConfigurationError(`${label} ${this.missingChoiceMessage}`);
   }
 
-  /** @param written - the options as the caller wrote them */
+  /**
+   * Throws if the options are a number, and warns of durations that lack a unit.
+   *
+   * @param written - the options as the caller wrote them
+   */
   check(label: string, written: object | number): void {
     if (typeof written === 'number') throw numberForOptions(label, written);
-    // Durations that are numbers pass, because a call may compute them.
+    // Durations that are numbers cause no warning here, because the caller may have computed them.
     const warnings = missingUnits(label, written, []);
     if (warnings.length > 0 && this.throttle.allows(label)) logOptionWarnings(warnings);
   }
 
   /**
-   * The option `signal` as strategies can use it. They listen to it once the call is in their queue. If that threw, the lock would go
-   * to a call that has left.
+   * Turns the option `signal` into a real signal, or ignores it with a warning. A strategy adds its listener only once the call is in the
+   * store's queue. If that threw for an invalid signal, the lock would later be granted to a call that has already failed.
    */
   readSignal(label: string, given: Partial<AbortSignal> | null | undefined): AbortSignal | undefined {
     if (!given) return undefined;
@@ -60,11 +72,12 @@ export class ServiceOptionChecks {
   }
 
   /**
-   * For the methods that begin no transaction. They pass if the lock itself is a transaction, or their caller has one.
+   * Checks the option `transaction` for the methods that can't begin one, such as `acquire` and `observe`. The option is accepted if the
+   * lock itself is a transaction, or if the caller is inside a transactional call.
    *
-   * @param written - that option as the caller wrote it
-   * @param runsWork - whether the method runs work, as `run` does. Then the module's default counts.
-   * @throws {LockConfigurationError} the caller counts on a transaction, and would get none.
+   * @param written - the option `transaction` as the caller wrote it
+   * @param runsWork - whether the method runs work, as `run` does. Then the module's default counts too.
+   * @throws {LockConfigurationError} the caller expects a transaction, and would get none.
    */
   checkTransaction(call: CallSpec, written: LockOptions['transaction'], runsWork: boolean): void {
     const wanted = transactionOf(written ?? (runsWork && this.defaults?.transaction), this.defaults);
@@ -93,9 +106,9 @@ function hasTransaction({ options, holds }: HoldingCall): boolean {
   );
 }
 
-/** redlock takes the lock's duration in the place of the options. */
+/** The error for a number in place of the options. Users who come from redlock pass the lock's duration there. */
 function numberForOptions(label: string, number: number): LockConfigurationError {
-  // A smaller number is most likely seconds.
+  // A number below 1,000 was most likely meant as seconds, so the example doesn't repeat it.
   const ttl = number >= 1_000 ? number : "'30s'";
   return new LockConfigurationError(
     `${label} got the number ${number} in place of its options. Write an object, such as { ttl: ${ttl} }. ` +

@@ -1,11 +1,14 @@
-/** Names the calls that a shut-down cuts off. `events/drop-log.ts` does so for events. */
+/** Logs the calls and `afterCommit()` callbacks that the shutdown cuts off. `features/events/drop-log.ts` logs the dropped events. */
 import { RAISE_SHUTDOWN_TIMEOUT } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
 import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { keyList } from '../features/events/drop-log.js';
 import type { CallList } from '../diagnostics/lock-tracker.js';
 
-/** A waiter may have no caller that sees its error, such as the command of a saga. Later waiters ask again, and are left out. */
+/**
+ * Logs the waiting calls that the shutdown rejects, because nobody may see their errors, as with the command of a saga. Calls that began to
+ * wait after `until` retry, so they are left out.
+ */
 export function warnOfWaiters(waiting: CallList, until: number): void {
   const keysByLabel = new Map<string, string[]>();
   for (let call = waiting.first; call !== undefined && call.since <= until; call = call.next) {
@@ -23,7 +26,7 @@ export function warnOfWaiters(waiting: CallList, until: number): void {
   }
 }
 
-/** The process may end before these calls can report their loss. */
+/** Logs the calls that still hold locks when the stores close, because the process may end before these calls can report their loss. */
 export function warnOfHolders(holding: CallList): void {
   const labels = new Set<string>();
   for (let call = holding.first; call !== undefined; call = call.next) {
@@ -37,7 +40,7 @@ export function warnOfHolders(holding: CallList): void {
   );
 }
 
-/** Gives up the due follow-ups, and says why they are unfinished. */
+/** Stops waiting for the due `afterCommit()` callbacks, and logs why they are unfinished. */
 export function abandonFollowUps(followUps: FollowUps): void {
   warnOfFollowUps(
     followUps.abandon(({ isWaiting }) => isWaiting),
@@ -51,7 +54,7 @@ export function abandonFollowUps(followUps: FollowUps): void {
   );
 }
 
-/** @param counts - the unfinished works of `afterCommit()` per method */
+/** @param counts - the number of unfinished `afterCommit()` callbacks per method */
 function warnOfFollowUps(counts: ReadonlyMap<string, number>, advice: string): void {
   if (counts.size === 0) return;
   const methods = [...counts]

@@ -1,6 +1,6 @@
 /**
- * The end of an application. Locks work until Nest has closed the servers and workers, so that requests and jobs can finish.
- * Nest's hooks move the shut-down through its phases, and `takeSteps` lists what happens in each phase.
+ * Shuts down the locks of an application gracefully. Locks work until Nest has closed the servers and workers, so that requests and jobs
+ * can finish. Nest's hooks move the shutdown through its phases, and `takeSteps` lists what happens in each phase.
  *
  *     Nest                              phase       the library
  *     before all onModuleDestroy        retiring    begins no tick of a job and no leadership
@@ -8,15 +8,15 @@
  *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
  *     closes servers and consumers                  lets events wait; in-process events get only a second while a consumer is open
  *     before all onApplicationShutdown  events      lets events, late calls and follow-ups finish, while the databases are open
- *     onApplicationShutdown             closing     refuses new calls, ends the last locks, and closes the stores
+ *     onApplicationShutdown             closing     rejects new calls, ends the last locks, and closes the stores
  *
- * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun.
- * An **event** is a call of an event handler. The emitter doesn't send a refused event again, so the shut-down lets events wait
- * for half of `shutdownTimeout`. A **follow-up** is the work of an `afterCommit()`.
+ * A **waiter** is a call that waits for a lock, and a **holder** has a lock. A **late call** begins after the draining has begun. An
+ * **event** is a call of an event handler. The emitter doesn't send a rejected event again, so the shutdown lets events wait for half of
+ * `shutdownTimeout`. A **follow-up** is the work of an `afterCommit()`.
  *
- * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So a store that hangs
- * can't add up the limits. The longest shut-down is an event's wait and that event's run, and then a second each for late calls, the
- * records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
+ * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So the steps' time limits
+ * don't add up, even if a store hangs. The longest shutdown is an event's wait and that event's run, and then a second each for late
+ * calls, the records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
  * only the time that events and late calls have left over.
  */
 import { setMaxListeners } from 'node:events';
@@ -40,25 +40,25 @@ import { abandonFollowUps, warnOfHolders, warnOfWaiters } from './shutdown-log.j
 const PHASES = ['running', 'retiring', 'draining', 'events', 'closing'] as const;
 type Phase = (typeof PHASES)[number];
 
-/** Without a running request, Nest closes its consumers within this time. */
+/** If no HTTP request is running, Nest closes its message consumers within this time. */
 const CONSUMERS_CLOSE_MS = 250;
 
 const MAX_FOLLOW_UP_WAIT_MS = 3_000;
 
 const POLL_INTERVAL_MS = 20;
 
-/** Read once, because the fake timers of `node:test` and Sinon replace the module's export. */
+/** The real timer is saved at import, because the fake timers of `node:test` and Sinon replace the module's export. */
 const realTimer = timer;
 
-/** Also ends when a test advances its fake timers. */
+/** Sleeps until either real time or a test's fake time has passed, so that a shutdown under fake timers doesn't hang. */
 const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(ms)]);
 
-/** What a Nest application adds to the shut-down. `createLocks` has none of these parts. */
+/** What a Nest application adds to the shutdown. `createLocks` has none of these parts. */
 interface ApplicationParts {
   readonly jobs?: {
     /** Claims no more ticks. Resolves when the jobs of the claimed ticks have been called. */
     endClaims(): Promise<void>;
-    /** Writes the records of jobs, for a second at most. */
+    /** Writes the pending records of jobs, and waits for a second at most. */
     flush(): Promise<void>;
     /** Like `flush`, and records the remaining runs as interrupted. */
     close(): Promise<void>;
@@ -71,17 +71,20 @@ export class Shutdown {
   application: ApplicationParts = {};
   private phase: Phase = 'running';
   private readonly steps = this.takeSteps();
-  /** Settles when the steps of the present phase are over. */
+  /** Settles when the steps of the current phase have finished. */
   private progress: Promise<unknown> | undefined;
   /** For how many milliseconds the steps have waited so far. */
   private waited = 0;
   private readonly retiring = new AbortController();
   private readonly draining = new AbortController();
-  /** Aborts when no leadership may begin any more. */
+  /** Aborts when the shutdown begins, after which this process must not become a leader. */
   readonly elections: AbortSignal = this.retiring.signal;
-  /** Aborts when the draining begins. From then on, calls ask for their locks by {@link askLate}. */
+  /** Aborts when the draining begins. From then on, calls request their locks through {@link acquireLate}. */
   readonly signal: AbortSignal = this.draining.signal;
-  /** Delays refused calls. They share the pause, because overlapping timers would keep the process alive for ever. */
+  /**
+   * The pause before a call is rejected in the closing phase. All calls share one timer, because overlapping timers would keep the process
+   * alive forever.
+   */
   private refusalPause: Promise<void> | undefined;
 
   constructor(
@@ -99,7 +102,7 @@ export class Shutdown {
     return this.phase === 'closing';
   }
 
-  /** Takes the steps up to the end of a phase. No step is taken twice. */
+  /** Runs the shutdown up to the end of the given phase. Steps that have already run are not repeated. */
   async advanceTo(phase: Phase): Promise<void> {
     this.followUps.excuseCaller();
     while (this.progress !== undefined || PHASES.indexOf(this.phase) < PHASES.indexOf(phase)) {
@@ -108,7 +111,7 @@ export class Shutdown {
     }
   }
 
-  /** The whole shut-down. Each `yield` ends a phase, and lets Nest go on. */
+  /** The whole shutdown. Each `yield` ends a phase, and lets Nest go on. */
   private async *takeSteps(): AsyncGenerator<void, void> {
     const { events, strategies, followUps } = this;
     const { waiting, holding } = this.calls;
@@ -126,7 +129,8 @@ export class Shutdown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // An event that comes later than this counts as a late call, which may wait for a second. The event would have less time left.
+    // An event that arrives after `acceptsUntil` would have less than a second left. So it is treated as a late call, which may wait for a
+    // second.
     events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, LAST_WAIT_MS);
@@ -138,13 +142,14 @@ export class Shutdown {
     }
     // The jobs of claimed ticks must begin here, because other servers skip a tick that this server has claimed.
     await this.waitFor(claims, holderTime);
-    // A rejected waiter must still leave the store's queue.
+    // A rejected waiter needs time to leave the store's queue.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
-    // The application may close the store's connection in its next hook.
+    // The records of jobs are written here, because the application may close the store's connection in its next hook.
     await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
-    // Before Nest 12.7, or 12.8 with a Socket.IO gateway, consumers close only after the last HTTP request, and fetch events that they may lose.
-    // A request may be awaiting an in-process event. So while a consumer is open, in-process events get only a second.
+    // Before Nest 12.7, or 12.8 with a Socket.IO gateway, message consumers close only after the last HTTP request. Until then they fetch
+    // events that may be lost. That last request may be awaiting an in-process event, so in-process events may wait only a second while a
+    // consumer is open.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
@@ -157,7 +162,7 @@ export class Shutdown {
     events.drop();
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
-    // Calls that began during the shut-down get a second, even if an earlier holder has used up all the time.
+    // Calls that began during the shutdown get a second, even if an earlier holder has used up all the time.
     let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
@@ -169,7 +174,8 @@ export class Shutdown {
     const latestEnd = eventTime + holderTime + LAST_WAIT_MS;
     let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
     const hasFollowUps = (): boolean => followUps.due.length > 0;
-    // A follow-up may start a call without awaiting it, and that call may have a follow-up again.
+    // This is a loop, because an `afterCommit()` callback may start a locked call without awaiting it, and that call may register another
+    // callback.
     const finishLastWork = async (): Promise<void> => {
       await finishLateCalls();
       const began = this.waited;
@@ -186,7 +192,7 @@ export class Shutdown {
     await finishLastWork();
     yield;
 
-    // Closing. New calls are refused from here on.
+    // Closing. New calls are rejected from here on.
     await finishLastWork();
     warnOfHolders(holding);
     events.drops.close();
@@ -199,14 +205,14 @@ export class Shutdown {
     );
   }
 
-  /** Asks for the lock of a call that comes during the shut-down. */
+  /** Acquires the lock for a call that begins during the shutdown. The call may wait for a second at most. */
   async askLate(
     { event, request }: KeyRequest,
     ask: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     const refusal = shutdownError(event.key, event.strategy);
     if (this.isClosing && heldKeys(currentFrame()).length === 0) {
-      // Failing at once would let a worker that still fetches jobs fail its whole queue.
+      // The call pauses before it fails. Otherwise a worker that still fetches jobs would fail its whole queue in a moment.
       this.refusalPause ??= sleep(LAST_WAIT_MS).finally(() => (this.refusalPause = undefined));
       await this.refusalPause;
       throw refusal;
@@ -216,12 +222,13 @@ export class Shutdown {
     try {
       return await ask({ ...request, waitTime }).catch((error: unknown) => {
         if (!(error instanceof LockShutdownError)) throw error;
-        // `rejectWaiters` was meant for older calls. This one may try again.
+        // The shutdown's `rejectWaiters` is meant for calls that waited before the draining began, so a late call retries once.
         return ask({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
       });
     } catch (error) {
       const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;
-      // Nest may have closed the database already. `whenUnavailable: 'run'` is not meant for that.
+      // The store may be unavailable only because Nest has closed the database. `whenUnavailable: 'run'` must not apply then, so the call
+      // gets a `LockShutdownError`.
       throw isCutShort || error instanceof LockUnavailableError ? refusal : error;
     }
   }
@@ -238,7 +245,7 @@ export class Shutdown {
     while (this.waited < until && isAnyLeft()) {
       const began = performance.now();
       await sleep(POLL_INTERVAL_MS);
-      // Each pause counts, even if a test has stopped the time.
+      // Each sleep counts for at least its nominal length, so that the loop ends even if a test has frozen the clock.
       this.waited += Math.max(POLL_INTERVAL_MS, performance.now() - began);
     }
   }
@@ -247,11 +254,14 @@ export class Shutdown {
 const isOrdinary = ({ facts }: TrackedLock): boolean => facts.wait === undefined;
 const isEvent = ({ facts }: TrackedLock): boolean => facts.call.eventSource !== undefined;
 
-/** Tells whether the list still has one of its present calls. Later calls and calls that have lost their locks don't count. */
+/**
+ * Returns a function that tells whether any call that is in the list at this moment is still there. Calls that are added later, and calls
+ * that have lost their locks, don't count.
+ */
 function anyOf(list: CallList, counts?: (call: TrackedLock) => boolean): () => boolean {
   const now = performance.now();
   return () => {
-    // The first call is the oldest.
+    // The list is sorted by age, so the loop can stop at the first newer call.
     for (let call = list.first; call !== undefined && call.since <= now; call = call.next) {
       if (!call.isLost && counts?.(call) !== false) return true;
     }

@@ -1,6 +1,6 @@
 /**
- * Checks the options of `LockService.forceRelease`. A lost, misplaced or misspelled `token` is refused, because a release without a token
- * takes the lock from every holder.
+ * Checks the options of `LockService.forceRelease`. A missing value, a wrong position or a misspelling of `token` throws, because a release
+ * without a token takes the lock from every holder.
  */
 import { LOCK_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -21,7 +21,9 @@ export interface ForceReleaseOptions {
   readonly normalize?: boolean | string;
 }
 
-/** Applications may pass on all the options of the holder's call, method, job or leader. */
+/**
+ * The option names that are accepted without a token. Applications may pass on all the options of the holder's call, method, job or leader.
+ */
 const KNOWN_OPTIONS: readonly string[] = [
   ...Object.keys(LOCK_OPTIONS),
   'signal',
@@ -32,8 +34,8 @@ const KNOWN_OPTIONS: readonly string[] = [
 ];
 
 /**
- * Whether the caller means one holder. Beside a token, any name is allowed, as in a lease or the data of a job. Without a token, an
- * unknown name may be a misspelled `token`.
+ * Whether the caller has passed `token`, and so wants to release only one holder. With a token, any other properties are allowed, because
+ * the object may be a lease or the data of a job. Without a token, an unknown property may be a misspelled `token`.
  *
  * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown and there is no token.
  */
@@ -49,7 +51,11 @@ export function namesToken(options: ForceReleaseOptions): boolean {
   );
 }
 
-/** @throws {LockConfigurationError} it is no whole number, nor the digits of one. */
+/**
+ * Converts the option `token` to a number.
+ *
+ * @throws {LockConfigurationError} the token is neither a whole number nor a string of digits.
+ */
 export function readToken(key: string, token: unknown): number {
   const isText = typeof token === 'string';
   const isNumber = typeof token === 'number' || typeof token === 'bigint';

@@ -1,5 +1,6 @@
 /**
- * One process applies for the leadership of one key, for `LockService.lead` and `@Leader`. A *term* is one time as the leader.
+ * Runs this process's part in the leader election for one key, for `LockService.lead` and `@Leader`. A *term* is one uninterrupted period
+ * as the leader.
  *
  *     wait for the lock ──► term: the work runs ──► its signal aborts ──► the work ends ──► release
  *         ▲                                                                                   │
@@ -39,14 +40,14 @@ export function noLeadInTransaction(label: string, strategy: string): LockConfig
   );
 }
 
-/** What a {@link LeaderElection} works with. */
+/** The dependencies of a {@link LeaderElection}. */
 export interface CampaignParts {
   readonly runtime: LockRuntime;
   readonly strategies: LockStrategyProvider;
   readonly events: LockEvents;
 }
 
-/** What wants to lead. Its key and options are checked. */
+/** The work that should run while this process leads, with its key and options, which are already validated. */
 export interface Candidate {
   readonly key: string;
   /** For logs and events: `PriceFeed.listen`. */
@@ -54,9 +55,12 @@ export interface Candidate {
   readonly template?: string;
   readonly options: LockOptions;
   readonly retryDelay: number;
-  /** Ends the campaign, as the shut-down does. */
+  /** Ends this process's part in the election when it aborts, as the shutdown does. */
   readonly signal: AbortSignal | undefined;
-  /** Whether a caller gets the outcome. Otherwise no error ends the campaign, because it would end unnoticed. */
+  /**
+   * True for `LockService.lead`, whose caller gets errors. Without a caller, as with `@Leader`, no error ends the election, because nobody
+   * would notice.
+   */
   readonly hasCaller: boolean;
   readonly work: (signal: AbortSignal, lease: Lease) => Promise<void>;
 }
@@ -65,11 +69,11 @@ type Ending = Pick<LockEventMap['leadershipEnded'], 'reason' | 'error'>;
 
 export class LeaderElection {
   private readonly logger = new Logger('DistributedLock');
-  /** Ends a term. */
+  /** Aborts to end the current term: when the candidate's signal aborts, or the shutdown begins draining. */
   private readonly stop: AbortSignal;
-  /** Ends the waiting for a term. It aborts with {@link stop}, or sooner. */
+  /** Aborts to end the wait for a term. It aborts with {@link stop}, or sooner, as soon as the shutdown begins. */
   private readonly withdrawal: AbortSignal;
-  /** The key, for logs. */
+  /** The quoted key, for log messages. */
   private readonly shown: string;
 
   constructor(
@@ -82,7 +86,7 @@ export class LeaderElection {
     this.shown = `"${printable(candidate.key)}"`;
   }
 
-  /** Resolves when the work is done, or the campaign was stopped and the work has ended. */
+  /** Resolves when the work has finished, or when the election was stopped and the work has ended. */
   async run(): Promise<void> {
     const { withdrawal: signal, shown } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
@@ -104,14 +108,15 @@ export class LeaderElection {
         isFirst = false;
         if (await this.serve(lease)) return;
       } catch (error) {
-        // A term may outlast the elections, and its failure still counts.
+        // Early in the shutdown, `withdrawal` has aborted while a term still runs. A failure of that term must still be logged.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
         if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
-        // Later, the options are right. The store may have restarted with a wrong configuration, which can be corrected.
+        // Only the first attempt throws a configuration error. A later one can't come from the options: the store may have restarted with a
+        // wrong configuration, which can be corrected.
         if (hasCaller && isFirst && error instanceof LockConfigurationError) throw error;
         // oxlint-disable-next-line no-useless-assignment -- the next round of the loop reads it
         isFirst = false;
-        // `TestLocks.makeBusy` ends even an endless wait. It stands for another leader.
+        // The wait is endless, so only `TestLocks.makeBusy` causes a `LockBusyError`. It simulates another leader, which is no failure.
         const isFollower = lease === undefined && error instanceof LockBusyError;
         if (!isFollower)
           logFailure(
@@ -120,12 +125,14 @@ export class LeaderElection {
             error,
           );
       }
-      // The timer keeps alive a process that only leads. If the signal aborts it, the loop notices.
+      // This timer is not unref'ed, so it keeps alive a process that does nothing but lead. If the signal aborts the sleep, the loop ends.
       await sleep(retryDelay, undefined, { signal }).catch(() => undefined);
     }
   }
 
-  /** Runs one term, and releases its lock. Resolves to whether the work is done. */
+  /**
+   * Runs one term, and releases its lock. Resolves to true if the work has finished, and to false if the process should try to lead again.
+   */
   private async serve(lease: Lease): Promise<boolean> {
     await using held = lease;
     const { stop } = this;
@@ -148,12 +155,12 @@ export class LeaderElection {
     try {
       this.logger.log(`${event.label} leads ${this.shown} now.`);
       this.app.events.emit('leadershipGained', { ...event, token: held.token });
-      // This wait has no limit, even after the lock is lost. Only `@Leader` gives up on its method: see `Leaders.serve`.
+      // The work is awaited without a limit, even after the lock is lost. Only `@Leader` stops waiting for its method: see `leaders.ts`.
       if (!term.signal.aborted) await held.run(() => this.candidate.work(term.signal, held));
       if (held.isLost) end({ reason: 'lost', error: held.signal.reason }, held.signal.reason);
       end({ reason: 'finished' });
     } catch (error) {
-      // Work that stops because its signal aborted may reject.
+      // Work that stops because its signal aborted may reject, which doesn't count as a failure.
       if (!term.signal.aborted) {
         end({ reason: 'failed', error });
         throw error;

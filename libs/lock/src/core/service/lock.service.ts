@@ -69,7 +69,7 @@ export interface LeadOptions {
   readonly signal?: AbortSignal;
 }
 
-/** What {@link LockService} works with. */
+/** The dependencies of {@link LockService}. */
 export interface LockServiceParts {
   readonly runtime: LockRuntime;
   readonly strategies: LockStrategyProvider;
@@ -78,7 +78,7 @@ export interface LockServiceParts {
   readonly list: (options: LockListOptions) => Promise<LockList>;
   /** The application's own scheduled jobs. */
   readonly jobs?: {
-    /** Resolves when their records have what this process knows, or after a second. */
+    /** Writes this process's pending events to the records of its jobs. Resolves when that is done, or after a second. */
     flush(): Promise<void>;
   };
 }
@@ -234,8 +234,8 @@ export class LockService {
   }
 
   /**
-   * The locks that calls hold or wait for now, those in trouble first. With `redisLock()`, it asks all processes.
-   * Otherwise it lists the calls of this process, and of others the held locks with `sqlLock()`, and the troubled ones with `typeormLock()`.
+   * The locks that calls hold or wait for now, those in trouble first. With `redisLock()`, it asks all processes. Otherwise it lists the
+   * calls of this process, and of others the held locks with `sqlLock()`, and the troubled ones with `typeormLock()`.
    *
    * @example
    * ```ts
@@ -325,12 +325,15 @@ function unsupported(method: string, key: string): LockConfigurationError {
   );
 }
 
-/** Awaits a query that takes no lock. A closed store fails like one that is down, so its own error would blame a healthy server. */
+/**
+ * Awaits a query to the store that takes no lock, such as `inspect`. During the shutdown, a closed store fails like one that is down. Its
+ * error is then replaced, because it would blame a healthy server.
+ */
 async function answerOf<T>({ runtime }: Partial<LockServiceParts>, query: Promise<T>): Promise<T> {
   try {
     return await query;
   } catch (error) {
-    // An application may catch the subclass that its own strategy throws.
+    // A subclass of the error is never replaced, because an application may catch the subclass that its custom strategy throws.
     const isPlain = error instanceof LockUnavailableError && error.name === LockUnavailableError.name;
     if (!isPlain || !runtime?.shutdown?.isClosing) throw error;
     throw new LockUnavailableError(
@@ -353,7 +356,7 @@ const ACQUIRE_OPTIONS: OptionNames<LockAcquireOptions> = {
   signal: true,
 };
 
-/** The options of each method that takes a lock. */
+/** The option names that each locking method of `LockService` accepts. */
 const OPTIONS = {
   run: { ...LOCK_OPTIONS, signal: true } satisfies OptionNames<LockRunOptions>,
   acquire: ACQUIRE_OPTIONS,
@@ -368,7 +371,11 @@ const OPTIONS = {
   } satisfies OptionNames<LeadOptions>,
 } satisfies Record<string, OptionList>;
 
-/** @param completed - the caller's options, with those that the method sets */
+/**
+ * Validates the arguments of a `LockService` method, and builds the call for the executor.
+ *
+ * @param completed - the caller's options, plus those that the method itself sets
+ */
 function callOf(
   { runtime }: LockServiceParts,
   method: keyof typeof OPTIONS,

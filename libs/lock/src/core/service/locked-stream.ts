@@ -1,4 +1,4 @@
-/** Follows a stream of `LockService.observe` to its end, where its lock ends. */
+/** A stream of `LockService.observe`. This file holds the stream's lock until the stream ends. */
 import { defer, type Observable, type Subscriber } from 'rxjs';
 import type { Lease } from '../call/lease.js';
 import type { CallSpec } from '../call/call-spec.js';
@@ -15,7 +15,8 @@ export function observeLocked<T>(executor: LockExecutor, call: CallSpec, stream:
   const { subscriber } = stream;
   const outer = lockTransactionAround();
   const work = async (lease: Lease): Promise<void> => {
-    // The transaction of a call around the stream is for that call to commit or roll back.
+    // Throws if the stream's own lock has begun a transaction. The transaction of an outer locked call is allowed, because that call
+    // commits it or rolls it back.
     if (![undefined, outer].includes(lockTransactionAround())) throw noStreamInTransaction(call.label);
     await drain(stream, lease);
   };
@@ -26,8 +27,8 @@ export function observeLocked<T>(executor: LockExecutor, call: CallSpec, stream:
 }
 
 /**
- * Passes a stream on. Resolves when it completes, or when its subscriber has what it wanted: `firstValueFrom` unsubscribes after
- * the first value. Rejects when it fails, when the lock is lost, and when it is unsubscribed from before it has passed anything on.
+ * Forwards the source's values to the subscriber. Resolves when the source completes, or when the subscriber unsubscribes after a value, as
+ * `firstValueFrom` does. Rejects when the source fails, when the lock is lost, or when the subscriber unsubscribes before the first value.
  */
 function drain<T>({ source, subscriber, unsubscribed }: ObservedStream<T>, lease: Lease): Promise<void> {
   const lost = lease.signal;

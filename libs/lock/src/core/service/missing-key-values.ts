@@ -2,13 +2,20 @@ import { LockKeyError } from '../../contracts/lock-error.js';
 import { isOverlong, printable } from '../../contracts/keys/lock-key.js';
 import type { CallSpec } from '../call/call-spec.js';
 
-/** A placeholder of the decorator's templates, or what a missing value becomes in a template literal. `parent:null` may be meant. */
+/**
+ * Matches a key whose value is missing: an unfilled placeholder such as `<id>`, or what a template literal makes of a missing value, such
+ * as `undefined`. `null` is allowed, because a key such as `parent:null` may be intended.
+ */
 const FORGOTTEN = /<[\p{ID_Continue}$.]+>|(?<=^|:)(?:undefined|NaN|\[object (?:Object|Promise)\])(?=:|$)/u;
 
-/** @throws {LockKeyError} a key of `LockService` lacks its value. */
+/**
+ * Checks the keys of a `LockService` call for mistakes such as `order:undefined`, which would make unrelated calls share one lock.
+ *
+ * @throws {LockKeyError} a key lacks its value.
+ */
 export function checkValues({ label, keys }: CallSpec): void {
   for (const key of keys) {
-    // The call itself refuses these.
+    // Keys that are no strings or too long are skipped here, because `typedKeys` throws for them later.
     if (typeof key !== 'string' || isOverlong(key)) continue;
     const [forgotten] = FORGOTTEN.exec(key) ?? [];
     if (forgotten === undefined) continue;

@@ -1,4 +1,6 @@
-/** What the library says of a locked stream: why it can't have a transaction, and how it has ended when no subscriber is left. */
+/**
+ * The errors and log messages about locked streams: why a stream can't have a transaction, and failures that no subscriber is left to get.
+ */
 import type { Unsubscribable } from 'rxjs';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { logFailure } from '../../utils/log-failure.js';
@@ -15,7 +17,10 @@ export function lockTransactionAround(): TransactionScope | undefined {
   return transaction?.begunBy === 'lock' ? transaction : undefined;
 }
 
-/** An endless stream can only be cut off, and then looks the same as half a transfer. So neither a commit nor a rollback is right. */
+/**
+ * The error for a stream inside a lock's transaction. An endless stream ends only when its client disconnects, which looks the same as a
+ * transfer that was cut off halfway. So neither a commit nor a rollback would always be right.
+ */
 export function noStreamInTransaction(label: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} would stream inside a lock's transaction, which a client could cut off halfway. For a stream, ` +
@@ -24,7 +29,7 @@ export function noStreamInTransaction(label: string): LockConfigurationError {
   );
 }
 
-/** Warns each time, because writes are lost. */
+/** Logs that a stream failed after its client was gone. The warning is not throttled, because each time writes are lost. */
 export function warnOfRollback(label: string, error: unknown): void {
   const reason = error instanceof Error ? ` (${error.message})` : '';
   logger.warn(
@@ -33,7 +38,10 @@ export function warnOfRollback(label: string, error: unknown): void {
   );
 }
 
-/** Unsubscribes. A `finalize()` of the application may throw then, in a timer or an abort listener, which would end the process. */
+/**
+ * Unsubscribes, and logs an error that the application's `finalize()` throws. This code runs in a timer or an abort listener, where an
+ * uncaught error would end the process.
+ */
 export function tearDown(subscription: Unsubscribable): void {
   try {
     subscription.unsubscribe();

@@ -2,14 +2,15 @@
  * Calls of a method with `batch` share runs. This file decides which call joins which run, and has no clock and no I/O.
  *
  *     call ─► the queue of its kind ─┬─► the store grants the lock ─► one run for the oldest calls, up to `batch` items
- *                                    ├─► the store refuses, or its `waitTime` is over
- *                                    └─► its signal aborts
+ *                                    ├─► the store rejects the request, or the call's `waitTime` is over
+ *                                    └─► the call's signal aborts
  *
- * - Calls are of one **kind** if their object, method, keys and other arguments are the same. So their `waitTime` is, too.
- * - A queue has one **request** at the store. It belongs to no call, so it keeps its position when a signal ends one of them.
- * - Calls that are left after a grant or a refusal make the next request. It waits behind those of other processes.
+ * - Calls are of one **kind** if their object, method, keys and other arguments are the same. So they also have the same `waitTime`.
+ * - A queue has one **request** at the store. The request belongs to no single call, so it keeps its position when a signal cancels one of
+ *   the calls.
+ * - Calls that are left after a grant or a rejection make the next request, which waits behind the requests of other processes.
  *
- * Read `BatchQueue` first, and then `kindOf`. `batches.ts` asks the store and starts the runs.
+ * Read `BatchQueue` first, and then `kindOf`. `batches.ts` sends the requests and starts the runs.
  */
 import { hexOfObjectId } from '../../../contracts/keys/mongo-object-id.js';
 
@@ -19,15 +20,18 @@ export interface BatchCandidate {
   readonly since: number;
 }
 
-/** What a queue asks of the store. */
+/** The one lock request that a queue sends to the store for all its calls. */
 export interface StoreRequest {
   readonly at: number;
   readonly waitTime: number;
-  /** Whether it outlasts calls that waited before it. The store can't end those, so a timer must. */
+  /**
+   * Whether the request may wait beyond the `waitTime` of calls that were queued before it. The store can't time those calls out, so a
+   * timer must.
+   */
   readonly outlastsCalls: boolean;
 }
 
-/** After an outage, a shorter request could end before the answer of a store that is back. */
+/** The shortest `waitTime` of a request during an outage. A shorter request could time out before a store that has recovered responds. */
 const MIN_RETRY_MS = 250;
 
 /** The waiting calls of one kind, the oldest first. */
@@ -44,7 +48,7 @@ export class BatchQueue<Call extends BatchCandidate> {
     return this.calls.size;
   }
 
-  /** When the time of the oldest call is over. */
+  /** When the `waitTime` of the oldest call is over. */
   get deadline(): number {
     const [oldest] = this.calls;
     return (oldest?.since ?? Infinity) + this.waitTime;
@@ -59,8 +63,9 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * The next request lasts for a whole `waitTime`, because a row of short ones would never reach the head of the store's queue. In
-   * an outage it ends with the oldest call, because only the store's answer tells "busy" from "unavailable".
+   * Plans the next request. Normally it waits for a whole `waitTime`, because a series of short requests would never reach the head of the
+   * store's queue. During an outage, the request ends at the oldest call's deadline, because only the store's response tells whether that
+   * call fails as busy or as unavailable.
    */
   request(now: number): StoreRequest {
     const { lastAnswer, waitTime } = this;
@@ -72,22 +77,26 @@ export class BatchQueue<Call extends BatchCandidate> {
     return { at: now, waitTime, outlastsCalls };
   }
 
-  /** The store has granted the lock. Takes out the calls of its run. */
+  /** Called when the store has granted the lock. Removes and returns the calls that share the run. */
   granted(): readonly Call[] {
     this.lastAnswer = 'answered';
     return this.take(joinsRun(this.maxItems));
   }
 
-  /** Takes out the calls that a refusal is the answer for: those that would not have waited longer than its request. */
+  /**
+   * Called when the store has rejected a request. Removes and returns the calls that fail with it: those whose own `waitTime` would not
+   * have lasted longer than the request.
+   */
   refused(request: StoreRequest, now: number, isUnavailable: boolean): readonly Call[] {
     const { waitTime } = this;
     this.lastAnswer = isUnavailable ? 'unavailable' : 'answered';
     const latest = request.waitTime === waitTime ? request.at : request.at + request.waitTime - waitTime;
-    // A non-waiting call that came meanwhile gets a try of its own: the answer may be older than the call.
+    // A call with `waitTime: 0` that arrived during the request gets a new request, because the store's response may be older than the
+    // call.
     return this.take(({ since }) => since <= latest || (waitTime > 0 && since + waitTime <= now));
   }
 
-  /** Takes out the calls whose time is over, and that the request outlasts. */
+  /** Removes and returns the calls that were queued before the request, and whose `waitTime` is over. */
   expired(request: StoreRequest, now: number): readonly Call[] {
     return this.take(({ since }) => since <= request.at && since + this.waitTime <= now);
   }
@@ -98,7 +107,7 @@ export class BatchQueue<Call extends BatchCandidate> {
     return oldest !== undefined && oldest.since <= request.at;
   }
 
-  /** Takes out the oldest calls, for as long as they pass the test. */
+  /** Removes and returns calls from the front of the queue, up to the first call that fails the test. */
   take(passes: (call: Call) => boolean): readonly Call[] {
     const taken: Call[] = [];
     for (const call of this.calls) {
@@ -123,7 +132,8 @@ export function runsOf<Call extends BatchCandidate>(
 }
 
 /**
- * The test for the calls of one run. The first always passes, because a list is never split.
+ * Returns a test for whether the next call still fits into a run of `maxItems`. The first call always fits, because a call's list is never
+ * split.
  *
  * An empty list counts as a call too, so it takes the lock and runs the method even if no other call waits.
  */
@@ -137,10 +147,11 @@ function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
 }
 
 /**
- * What calls must have in common to share a run.
+ * Returns a text that is equal for calls that may share a run: the same method, object, keys and other arguments.
  *
- * Values are the same as for `Object.is`. Objects count by identity, also dates: a method may compare them with `===`, write into
- * them, or read them after a caller has changed its own. An ObjectId is a value, because each request makes its own.
+ * Primitive arguments are compared as by `Object.is`. Objects, even dates, are compared by identity, because a method may compare them with
+ * `===`, change them, or read them after a caller has changed its own. ObjectIds are compared by value, because each HTTP request creates
+ * its own instance.
  */
 export function kindOf(
   method: object,
@@ -153,7 +164,7 @@ export function kindOf(
   return kind;
 }
 
-/** Undefined for what has an identity. */
+/** The text of an argument that is compared by value. Undefined for an argument that is compared by identity. */
 function textOf(value: unknown): string | undefined {
   switch (typeof value) {
     case 'string':
@@ -166,7 +177,7 @@ function textOf(value: unknown): string | undefined {
     case 'undefined':
       return String(value);
     case 'symbol': {
-      // A WeakMap refuses registered symbols.
+      // A symbol from `Symbol.for()` can't be a key of a WeakMap, so it is compared by its name.
       const name = Symbol.keyFor(value);
       return name === undefined ? undefined : `@${JSON.stringify(name)}`;
     }
@@ -174,7 +185,7 @@ function textOf(value: unknown): string | undefined {
       if (value === null) return 'null';
       // If the calls of a run have equal ObjectIds, the method gets the object of the first call.
       const hex = hexOfObjectId(value);
-      // With its class, because a driver refuses the ObjectId of another version of bson.
+      // The text includes the ObjectId's class, because a MongoDB driver rejects an ObjectId from another version of bson.
       return hex && `#${identityOf((value as object).constructor ?? Object)}:${hex}`;
     }
   }

@@ -1,3 +1,4 @@
+/** The two sides of a batch: `BatchedCall` is one caller's wait, and `SharedRun` is the one run of the method that serves many callers. */
 import { AsyncResource } from 'node:async_hooks';
 import { LockError, LockLostError } from '../../../contracts/lock-error.js';
 import type { Hold } from '../../call-tree/hold.js';
@@ -5,12 +6,15 @@ import type { BatchPart } from '../../call/call-spec.js';
 import type { LockReporter } from '../../diagnostics/lock-reporter.js';
 import type { BatchCandidate } from './batch-queue.js';
 
-/** One call of a method with `batch`, from its arrival to its part of the results. Its events come in its own async context. */
+/**
+ * One call of a method with `batch`, from its arrival until it gets its part of the results. The call's lock events are emitted in the
+ * call's own async context.
+ */
 export class BatchedCall extends AsyncResource implements BatchCandidate {
   readonly since = performance.now();
-  /** Gets its part of the results, once it is in a run. */
+  /** Resolves to this call's part of the results. Undefined until the call has joined a run. */
   part: (() => Promise<unknown[]>) | undefined;
-  /** Whether its last wait has ended without the lock. */
+  /** Whether the call's last wait has ended without the lock. */
   isRefused = false;
   private resolve: (() => void) | undefined;
   private reject: ((error: unknown) => void) | undefined;
@@ -29,7 +33,9 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     return this.batch.items;
   }
 
-  /** Resolves when its run has the lock. `leave` takes it out of its queue when its signal aborts. */
+  /**
+   * Resolves when the call's run has got the lock. If the call's signal aborts first, `leave` is called to remove the call from its queue.
+   */
   wait(leave: () => void): Promise<void> {
     return new Promise((resolve, reject) => {
       const { signal } = this;
@@ -46,12 +52,12 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     });
   }
 
-  /** It has left its queue, so its signal means nothing any more. */
+  /** Called when the call has left its queue, after which its signal can no longer cancel it. */
   stopListening(): void {
     if (this.onAbort !== undefined) this.signal?.removeEventListener('abort', this.onAbort);
   }
 
-  /** With a {@link part}, it runs without the lock. */
+  /** Reports that the call got no lock. If {@link part} is set, the call runs without the lock (`whenUnavailable: 'run'`). */
   refused(error: unknown): void {
     const { reports } = this;
     const key = error instanceof LockError ? error.key : undefined;
@@ -78,13 +84,13 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   }
 }
 
-/** The one run of the method for several calls. */
+/** Runs the method once with the items of several calls, and gives each call its part of the results. */
 export class SharedRun {
   private readonly outcome = Promise.withResolvers<readonly unknown[]>();
   private results: readonly unknown[] | undefined;
 
   constructor(private readonly calls: readonly BatchedCall[]) {
-    // It may fail before a call asks for its part.
+    // The run may fail before any call awaits its part, which must not be an unhandled rejection.
     this.outcome.promise.catch(() => undefined);
     let count = 0;
     for (const call of calls) {
@@ -110,7 +116,10 @@ export class SharedRun {
     this.outcome.resolve(inside(run));
   }
 
-  /** A `LockLostError` carries a result. That of a nested call may be about the items of all callers, so it is left out. */
+  /**
+   * A `LockLostError` carries the method's result, and each caller may see only its own part. If the error comes from a nested call, its
+   * result may concern the items of all callers, so that result is left out.
+   */
   private errorOfPart(error: unknown, from: number, to: number): unknown {
     if (!(error instanceof LockLostError) || error.result === undefined || this.calls.length === 1)
       return error;

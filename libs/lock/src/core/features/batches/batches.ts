@@ -14,7 +14,7 @@ import { BatchQueue, kindOf, runsOf, type StoreRequest } from './batch-queue.js'
 import { BatchedCall, SharedRun } from './batched-call.js';
 import { startInEmptyContext } from '../../../utils/empty-context.js';
 
-/** What {@link Batches} work with. */
+/** The dependencies of {@link Batches}. */
 export interface BatchParts {
   readonly executor: LockExecutor;
   readonly events: LockEvents;
@@ -22,18 +22,19 @@ export interface BatchParts {
 }
 
 /**
- * The waiting calls of the methods with `batch`. `batch-queue.ts` has the rules.
+ * Queues the calls of methods with `batch`, and runs them together. `batch-queue.ts` decides which call joins which run.
  *
- * A run is one call for `holdAtLeast`, `holdAtMost`, `limit` and `TestLocks.log`, because the run takes the lock, and not its callers.
+ * A run counts as one call for `holdAtLeast`, `holdAtMost`, `limit` and `TestLocks.log`, because the run takes the lock, and not its
+ * callers.
  */
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
-  /** By their kind. A line exists only while it has calls. */
+  /** One scheduler for each kind of call (see `kindOf`). A scheduler exists only while it has waiting calls. */
   private readonly lines = new Map<string, Line>();
 
   constructor(private readonly app: BatchParts) {}
 
-  /** Waits until the call is in a run, and resolves to its part of the results. */
+  /** Waits until the call has joined a run, and resolves to the call's part of the results. */
   run(call: CallSpec, batch: BatchPart, options: ResolvedLockOptions): Promise<unknown> {
     const { executor, instrumentation } = this.app;
     const signal = waitSignalOf(call);
@@ -54,7 +55,10 @@ export class Batches {
     return waiting.then(answer, answer);
   }
 
-  /** The shared run has the call's items already, so its caller must not be told that they were refused. */
+  /**
+   * Awaits a call's results through the instrumentation's `hold()`. If that hook throws, the error is only logged: the shared run already
+   * has the call's items, so the caller must not be told that they were rejected.
+   */
   private hold(event: LockEvent, part: () => Promise<unknown>): Promise<unknown> {
     const { instrumentation } = this.app;
     if (instrumentation === undefined) return part();
@@ -78,7 +82,10 @@ export class Batches {
   }
 }
 
-/** A call that the instrumentation refuses or times out leaves its line, so that its items don't run. Resolves to the refusal, if there is one. */
+/**
+ * Queues a call through the instrumentation's `wait()`. If that hook rejects the call or times it out, the call leaves its queue, so that
+ * its items don't run. Resolves to the error if there is one.
+ */
 async function joinThrough(
   instrumentation: LockInstrumentation,
   event: LockEvent,
@@ -102,17 +109,20 @@ async function joinThrough(
   return refusal;
 }
 
-/** A {@link BatchQueue} at work: asks the store, and starts the runs. All of that happens in no caller's async context. */
+/**
+ * Does the I/O for one {@link BatchQueue}: requests the lock from the store, and starts the runs. All of that happens outside the callers'
+ * async contexts.
+ */
 class Line {
   private readonly queue: BatchQueue<BatchedCall>;
-  /** Aborts the request when the last call has left. */
+  /** Aborts the pending lock request when the last call has left the queue. */
   private controller: AbortController | undefined;
   private timer: NodeJS.Timeout | undefined;
   private isClosed = false;
-  /** The end of the grace period that the store's last refusal has named. */
+  /** When the store's grace period ends, according to its last `LockBusyError`. */
   private graceEndsAt = 0;
 
-  /** @param call - any of its calls, for the keys and the label */
+  /** @param call - any one of the queued calls, for the keys and the label */
   constructor(
     private readonly app: BatchParts,
     private readonly call: CallSpec,
@@ -162,7 +172,7 @@ class Line {
     const run = new SharedRun(calls);
     this.answered();
     locked.markAcquired();
-    // Each call listens, and Node warns of more than ten listeners.
+    // Each call of the run adds a listener to the lock's signals, and Node warns of more than ten listeners.
     for (const hold of locked.holds) if (isLossHeard(app.events, hold)) setMaxListeners(0, ...hold.signals);
     for (const call of calls) call.taken(locked.holds);
     locked.holds.forEach((hold, index) => {
@@ -184,7 +194,8 @@ class Line {
     if (isUnavailable && this.options.whenUnavailable === 'run')
       for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
     for (const [index, call] of calls.entries()) {
-      // The store's error tells how long the request has waited.
+      // The store's `LockBusyError` says how long the shared request has waited. A call that has waited for a different time gets its own
+      // error.
       const isOwn = !(error instanceof LockBusyError) || (index === 0 && !request.outlastsCalls);
       call.refused(isOwn ? error : this.busy(call, error));
     }
@@ -196,7 +207,9 @@ class Line {
     startInEmptyContext(() => run.start((method) => this.app.executor.runAndRelease(noLocks, method, true)));
   }
 
-  /** Goes on before any listener or method runs, because they may make new calls. */
+  /**
+   * Closes the queue or schedules its next request. This must happen before any listener or method runs, because those may add new calls.
+   */
   private answered(): void {
     clearTimeout(this.timer);
     this.controller = undefined;
@@ -204,7 +217,10 @@ class Line {
     if (!this.isClosed) this.askAgain();
   }
 
-  /** Refuses the calls that a request outlasts, each at the end of its own `waitTime`. */
+  /**
+   * Starts a timer that rejects each call at the end of its own `waitTime`, for the calls that would time out before the shared request
+   * does.
+   */
   private watchTime(request: StoreRequest): void {
     const { queue, controller } = this;
     const expire = (): void => {
@@ -215,7 +231,8 @@ class Line {
       this.closeIfEmpty();
       for (const call of calls) call.refused(this.busy(call));
     };
-    // After a pause of the process, Node runs timers before it reads a grant that has arrived.
+    // After the process was paused, Node runs timers before it reads a grant that has already arrived. `setImmediate` lets the grant go
+    // first.
     this.timer = setTimeout(() => setImmediate(expire), Math.max(0, queue.deadline - performance.now()));
   }
 

@@ -6,13 +6,13 @@
  *     is full     gets one non-waiting try, because its key may be free. It is dropped at once if it would overtake an earlier
  *                 event for one of its keys, or if too many tries are under way
  *
- * The handlers of brokers each have an equal part of a reserve, so a flood of other events leaves room for a prefetch count.
- * In a full heap, a handler loses its part if it has most of the events that came while the heap filled. It also loses it if its
- * share of all waiting events reaches one half divided by the number of those handlers, so one eighth with four handlers. With a
- * heap limit of 512 MB, each of four handlers has room for 1,024 events.
+ * Each handler of a message broker has an equal part of a reserve, so that a flood of other events leaves room for the broker's prefetched
+ * messages. In a full heap, a handler loses its part if it has most of the events that came while the heap filled. A handler also loses its
+ * part if its share of all waiting events reaches one half divided by the number of those handlers, so one eighth with four handlers. With
+ * a heap limit of 512 MB, each of four handlers has room for 1,024 events.
  *
- * Buffers are outside the heap, so they can fill the machine's memory unnoticed. Very large events can also exhaust a small heap, such
- * as 2 MB each in 128 MB.
+ * Buffers are outside the heap, so they can fill the machine's memory unnoticed. Very large events can also exhaust a small heap, such as 2
+ * MB each in 128 MB.
  *
  * The heap counts as full once the process has used about two thirds of what was free when the backlog began.
  */
@@ -21,18 +21,22 @@ import { storedKey } from '../../../contracts/keys/stored-key.js';
 import { FILLING, FreeHeap, FULL } from '../../execution/free-heap.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
-/** Events per MB of the heap's limit. A waiting event takes about 12 KB. */
+/** The size of the reserve for brokers' handlers, in events per MB of the heap limit. A waiting event takes about 12 KB. */
 const RESERVE_PER_MB = 8;
 
-/** A try takes as much memory as a waiting event, and lasts for seconds if the store is silent. */
+/**
+ * The maximum number of non-waiting tries at a time in a full heap. A try takes as much memory as a waiting event, and lasts for seconds if
+ * the store doesn't respond.
+ */
 const MAX_TRIES = 300;
 
-/** A shorter backlog is not worth a look at the heap. */
+/** With fewer waiting events than this, the heap is not measured. */
 const MIN_MEASURED_EVENTS = 20;
 
 /**
- * When a store comes back, all keys get their locks at once, which takes 2 to 4 KB more per key. That must fit into this share,
- * because V8 ends a process that keeps collecting in a heap which is four fifths full.
+ * When a store recovers from an outage, all waiting keys get their locks at once, which takes 2 to 4 KB more per key. The backlog and those
+ * grants must fit into this fraction of the free heap, because V8 ends a process that keeps collecting garbage in a heap which is four
+ * fifths full.
  */
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
@@ -41,11 +45,11 @@ export type Room = 'enough' | 'one try' | 'none';
 
 export class Backlog {
   size = 0;
-  /** The number of waiting events per handler of a broker. */
+  /** The number of waiting events for each handler of a message broker, by the handler's label. */
   private readonly ofBrokers = new Map<string, number>();
-  /** The same two numbers, from just before the heap began to fill. */
+  /** The values of `size` and `ofBrokers` from just before the heap began to fill. */
   private before = { size: 0, ofBrokers: new Map<string, number>() };
-  /** The number of waiting events per normal form of a key. */
+  /** The number of waiting events for each normalized key. */
   private readonly ofKeys = new Map<string, number>();
   private tries = 0;
   private readonly heap = new FreeHeap();

@@ -1,16 +1,18 @@
 /**
- * All that the library knows of BullMQ's processors, which may not be installed. A job has one attempt by default, so a refused lock
- * would fail it for good, although its method has not run. Such a job goes back to its queue. It doesn't wait as an event does,
- * because it would occupy the worker. A worker with one job at a time keeps their order, so its job returns to the front.
+ * Puts a BullMQ job back into its queue if its processor gets no lock. BullMQ may not be installed, so nothing is imported from it.
+ *
+ * A job has one attempt by default, so a busy lock would fail the job for good, although its method has not run. The job doesn't wait for
+ * minutes as an event does, because it would occupy the worker. A worker with a concurrency of 1 keeps the order of its jobs, so its job
+ * returns to the front of the queue.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockShutdownError } from '../../../contracts/lock-error.js';
 import { mayPass } from './event-waits.js';
 
-/** `@Processor` of `@nestjs/bullmq`. It stands on the class, whose method `process` gets a job and its token. */
+/** The metadata key of `@Processor` from `@nestjs/bullmq`. It is set on the class, whose method `process` gets a job and its token. */
 const PROCESSOR = 'bullmq:processor_metadata';
 
-/** With the default `waitTime`, that is the ten minutes of an event. */
+/** How often a job may be started before it fails. With the default `waitTime`, that adds up to the ten minutes that an event may wait. */
 const MAX_STARTS = 100;
 
 const DELAY_MS = 1_000;
@@ -24,9 +26,10 @@ interface QueueJob {
 }
 
 /**
- * Whether a worker calls the `process` of this prototype first. An override that calls it may have done work that must not be repeated.
+ * Whether a BullMQ worker calls the locked `process` directly. If a subclass overrides `process` and calls `super.process()`, the job is
+ * not put back, because the override may have done work that must not be repeated.
  *
- * @param prototype - the one whose `process` has the lock
+ * @param prototype - the prototype whose `process` has the lock
  */
 export function isProcessor(self: object, prototype: object): boolean {
   let owner = Object.getPrototypeOf(self) as object | null;
@@ -36,7 +39,7 @@ export function isProcessor(self: object, prototype: object): boolean {
 }
 
 /**
- * Makes the call of a processor, and puts its job back if that gets no lock.
+ * Runs the locked call of a processor, and puts the job back into its queue if the call gets no lock.
  *
  * @param call - calls `onBegin` before the method runs
  */
@@ -49,7 +52,7 @@ export function processJob(
   return call(() => (hasBegun = true)).catch(async (refusal: Error) => {
     const job = Object(given) as QueueJob;
     const isPassing = mayPass(refusal) || refusal instanceof LockShutdownError;
-    // Without a token, the caller is no worker.
+    // A worker always passes a token. Without one, the application has called `process` itself, and gets the error.
     if (hasBegun || !isPassing || typeof token !== 'string') throw refusal;
     const isOrdered = job.moveToWait !== undefined && concurrencyOf(host) === 1;
     if (!mustGoBack(job, isOrdered)) throw refusal;
@@ -57,7 +60,7 @@ export function processJob(
       ? sleep(DELAY_MS).then(() => job.moveToWait?.(token))
       : job.moveToDelayed(Date.now() + DELAY_MS, token);
     await moving.catch(() => Promise.reject(refusal));
-    // BullMQ knows this error by its name.
+    // An error with the name `DelayedError` tells BullMQ that the job was moved, and has not failed.
     throw Object.assign(new Error('The job got no lock, and runs later.', { cause: refusal }), {
       name: 'DelayedError',
     });
@@ -73,7 +76,10 @@ function concurrencyOf(host: { readonly worker?: { readonly concurrency?: number
   }
 }
 
-/** A job with a schedule comes again by itself, and its repeats would pile up. So does one with `attempts`, but behind newer jobs. */
+/**
+ * Whether the library must put the job back. A scheduled job comes again by itself, and its repeats would pile up. A job with `attempts` is
+ * retried by BullMQ, but behind newer jobs, so it is put back only if the order matters.
+ */
 function mustGoBack(
   { opts, repeatJobKey, attemptsStarted = Infinity }: QueueJob,
   isOrdered: boolean,

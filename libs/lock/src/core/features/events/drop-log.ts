@@ -1,3 +1,4 @@
+/** Logs the events that got no lock. No caller sees the error of an event handler, so a lost event would otherwise go unnoticed. */
 import { printable } from '../../../contracts/keys/lock-key.js';
 import { Logger } from '../../../utils/logger.js';
 import { startInEmptyContext } from '../../../utils/empty-context.js';
@@ -6,7 +7,7 @@ import type { CallSpec } from '../../call/call-spec.js';
 const INTERVAL_MS = 5_000;
 const MAX_KEYS_PER_LINE = 1_000;
 
-/** The errors of events that the log has been told of. Such an error need not end the process to be noticed. */
+/** The errors of event handlers that have been logged. Such an error need not become an unhandled rejection in order to be noticed. */
 export const loggedErrors = new WeakSet<object>();
 
 interface Drops {
@@ -16,7 +17,10 @@ interface Drops {
   count: number;
 }
 
-/** Logs the first dropped event at once, and later ones in one line per handler and reason. Keys are whole, because a repair needs them. */
+/**
+ * Logs the events that were dropped because they got no lock. The first is logged at once, and later ones are collected into one line per
+ * handler and reason. Keys are not shortened, because someone may need them to repair the data.
+ */
 export class DropLog {
   private readonly logger = new Logger('DistributedLock');
   private readonly pending = new Map<string, Drops>();
@@ -39,7 +43,7 @@ export class DropLog {
     else this.timer ??= setTimeout(() => startInEmptyContext(() => this.write()), delay);
   }
 
-  /** Holds back no line any more, because the process may end at any moment. */
+  /** Called at shutdown. Writes the collected lines, and logs later drops at once, because the process may end at any moment. */
   close(): void {
     this.interval = 0;
     this.write();

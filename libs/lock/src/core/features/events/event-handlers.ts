@@ -1,8 +1,9 @@
 /**
- * All that the library knows of Nest's handlers of events: the metadata of packages that may not be installed.
+ * Recognizes Nest's event handlers by their decorators' metadata, because the packages that define those decorators may not be installed.
  *
- * A handler counts if a refused lock loses its event: no caller gets the error, and nothing delivers the event again. So these
- * don't: `@MessagePattern` and `@SubscribeMessage`, whose client gets the error, and the processor of a queue, which `bullmq-processors.ts` serves.
+ * A method counts as an event handler if a failure to get the lock loses its event: no caller gets the error, and nothing delivers the
+ * event again. So `@MessagePattern` and `@SubscribeMessage` don't count, because their client gets the error. A queue's processor doesn't
+ * count either: see `bullmq-processors.ts`.
  */
 import { LockError } from '../../../contracts/lock-error.js';
 import { printable } from '../../../contracts/keys/lock-key.js';
@@ -10,37 +11,43 @@ import { Logger } from '../../../utils/logger.js';
 import { loggedErrors } from './drop-log.js';
 import type { EventSource } from '../../call/call-spec.js';
 
-/** Of `@nestjs/microservices`, with `PatternHandler.EVENT` and `Transport.KAFKA`. */
+/** The metadata keys of `@nestjs/microservices`, and its values for `PatternHandler.EVENT` and `Transport.KAFKA`. */
 const PATTERN_TYPE = 'microservices:handler_type';
 const EVENT_PATTERN = 2;
 const TRANSPORT = 'microservices:transport';
 const KAFKA = 6;
 
-/** `@OnEvent` of `@nestjs/event-emitter`: one listener, or a list of them. */
+/** The metadata key of `@OnEvent` from `@nestjs/event-emitter`. Its value is one listener, or a list of listeners. */
 const LISTENERS = 'EVENT_LISTENER_METADATA';
 
 /**
- * `@EventsHandler` of `@nestjs/cqrs`. It stands on the class, whose method `handle` gets the events.
+ * The metadata key of `@EventsHandler` from `@nestjs/cqrs`. It is set on the class, whose method `handle` gets the events.
  *
  * The handlers of commands and queries don't count, because a caller that awaits them gets the error.
  */
 const CQRS_HANDLER = '__eventsHandler__';
 
-/** `@OnWorkerEvent` and `@OnQueueEvent` of `@nestjs/bullmq`, and `@OnQueueCompleted` and its like of `@nestjs/bull`. */
+/**
+ * The metadata keys of `@OnWorkerEvent` and `@OnQueueEvent` from `@nestjs/bullmq`, and of `@OnQueueCompleted` and similar decorators from
+ * `@nestjs/bull`.
+ */
 const QUEUE_EVENTS = [
   'bullmq:worker_events_metadata',
   'bullmq:queue_events_metadata',
   'bull:module_on_queue_event',
 ];
 
-/** `@WebSocketGateway` of `@nestjs/websockets`. It stands on the class, whose hooks Nest finds by their names. */
+/** The metadata key of `@WebSocketGateway` from `@nestjs/websockets`. It is set on the class, whose hooks Nest finds by their names. */
 const GATEWAY = 'websockets:is_gateway';
 const GATEWAY_HOOKS: readonly unknown[] = ['handleConnection', 'handleDisconnect'];
 
-/** The close code of a WebSocket. */
+/** The WebSocket close code for a client whose `handleConnection` got no lock. */
 const TRY_AGAIN_LATER = 1013;
 
-/** `@Cron`, `@Interval` and `@Timeout` of `@nestjs/schedule`. A job has its own rules, and ticks would pile up in a long wait. */
+/**
+ * The metadata key of `@Cron`, `@Interval` and `@Timeout` from `@nestjs/schedule`. A scheduled method never counts as an event handler,
+ * because jobs have their own rules, and ticks would pile up during a long wait.
+ */
 const SCHEDULE = 'SCHEDULER_TYPE';
 
 interface Listener {
@@ -48,10 +55,11 @@ interface Listener {
 }
 
 /**
- * Undefined unless a method of a class handles events. It reads the method that Nest finds there, with all its decorators.
+ * Returns where the events of a handler come from, or undefined if the method is no event handler. Reads the method from the prototype, as
+ * Nest does, so that the metadata of all decorators is there.
  *
  * Other methods are ordinary calls, even with a long `waitTime`. Their waiters have no memory limit, fail if the store returns an error,
- * and give up sooner at a shut-down.
+ * and give up sooner at shutdown.
  */
 export function eventSourceOf(prototype: object, propertyKey: string | symbol): EventSource | undefined {
   const method: unknown = Reflect.get(prototype, propertyKey);
@@ -69,7 +77,10 @@ export function eventSourceOf(prototype: object, propertyKey: string | symbol): 
   return isHandler ? 'process' : undefined;
 }
 
-/** The same for a call of a method. It looks at the first call, because decorators above the lock come later. */
+/**
+ * Returns a function that applies {@link eventSourceOf} to each call of a method. The metadata is read at the first call, because the
+ * decorators above `@DistributedLock` have not run yet when the lock decorator runs.
+ */
 export function eventTestOf(
   propertyKey: string | symbol,
 ): (self: object, args: readonly unknown[]) => EventSource | undefined {
@@ -84,16 +95,20 @@ export function eventTestOf(
   };
 }
 
-/** Kafka delivers a failed event again, and drops a consumer that sends no heartbeat. By methods, because a bundler may rename classes. */
+/**
+ * Recognizes a `KafkaContext` by its methods, because a bundler may rename classes. A Kafka handler must not wait like other event
+ * handlers: Kafka delivers a failed event again, and drops a consumer that sends no heartbeat.
+ */
 function isKafkaContext(argument: unknown): boolean {
   const context = argument as { readonly getTopic?: unknown; readonly getConsumer?: unknown } | null;
   return typeof context?.getTopic === 'function' && typeof context.getConsumer === 'function';
 }
 
 /**
- * Makes the call of a handler, and logs each failure that the lock has caused, also a bad key or a lost lock.
+ * Runs the locked call of an event handler, and logs each failure that the lock has caused, including a bad key or a lost lock.
  *
- * @param client - of a gateway's `handleConnection`, which may be what checks the client's rights
+ * @param client - the socket of a gateway's `handleConnection`. It is disconnected if the method never ran, because that method may be what
+ *   checks the client's rights.
  * @param call - calls `onBegin` before the method runs
  */
 export function handleEvent(
@@ -105,8 +120,8 @@ export function handleEvent(
   return withoutCrash(
     call(() => (hasBegun = true)),
     (error) => {
-      // Later, so that the gateway's exception filters can still tell the client. `@nestjs/websockets` 12.6 passes the error of a hook
-      // to those filters, and version 11 doesn't.
+      // The client is disconnected later, so that the gateway's exception filters can still send it the error. `@nestjs/websockets` 12.6
+      // passes the error of a hook to those filters, and version 11 doesn't.
       if (!hasBegun && client) setImmediate(disconnect, client);
       if (Object(error) !== error || loggedErrors.has(error) || (hasBegun && !(error instanceof LockError)))
         return;
@@ -117,7 +132,10 @@ export function handleEvent(
   );
 }
 
-/** Settles like the call. But a logged error is no unhandled rejection, because BullMQ and older gateways catch nothing. */
+/**
+ * Returns a promise that settles like `call`, except that an error which was already logged is no unhandled rejection. BullMQ and older
+ * gateways don't catch the errors of their handlers, so the process would crash.
+ */
 export function withoutCrash(call: Promise<unknown>, onError?: (error: Error) => void): Promise<unknown> {
   const result: Promise<unknown> = call.catch((error: Error) => {
     onError?.(error);

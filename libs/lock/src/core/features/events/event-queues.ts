@@ -1,37 +1,37 @@
 /**
- * The waiting events of one strategy, in one **line** per key. A line keeps their order when the strategy refuses them too early,
- * as it does in an outage.
+ * The waiting events of one strategy, in one queue per key. A queue keeps the events in order when the strategy rejects them before their
+ * time is over, as it does in an outage.
  *
- *     open: its events wait in the strategy ── one is refused ──► paused: that event and all later ones are parked here
+ *     open: its events wait in the strategy ── one is rejected ─► paused: that event and all later ones are parked here
  *       ▲                                                           │
- *       │                                                the store has answered a probe
+ *       │                                                the store has responded to a probe
  *       │                                                           ▼
- *       └───────────────── none is parked ◄──────────── opening: its events ask again, oldest first. A refusal pauses it
+ *       └───────────────── none is parked ◄──────────── opening: its events retry, oldest first. A rejection pauses the queue
  *
- * A **probe** is a non-waiting request of the oldest event of a line. All paused lines share one probe at a time, in rotation. So
- * the load on a store that is down doesn't grow with the number of events or keys. With `redisLock()`, events wait in the strategy
- * until Redis has reconnected.
+ * A **probe** is a non-waiting request by the oldest event of a queue. All paused queues share one probe at a time, in rotation. So the
+ * load on a store that is down doesn't grow with the number of events or keys. With `redisLock()`, events wait in the strategy until Redis
+ * has reconnected.
  */
 import type { EventWait } from '../../call/call-spec.js';
 
-/** The pause before a probe. It doubles until the method of an event begins. */
+/** The first pause before a probe. The pause doubles with each probe, and is reset once an event handler's method begins. */
 const MIN_PAUSE_MS = 50;
 const MAX_PAUSE_MS = 1_000;
 
 /**
- * The most events that ask again before the event loop goes on. A whole backlog could block it for longer than a `ttl`. Then the
- * first event would lose its lock and pause the line, again and again.
+ * The maximum number of parked events that are woken in one turn of the event loop. Waking a whole backlog could block the loop for longer
+ * than a `ttl`. Then the first event would lose its lock and pause the queue, again and again.
  */
 const MAX_WAKES = 100;
 
-/** An event that waits in the strategy. */
+/** An event whose lock request is pending in the strategy. */
 export interface Attempt {
   readonly wait: EventWait;
-  /** Ends the wait in the strategy. */
+  /** Aborts the pending request. */
   readonly controller: AbortController;
 }
 
-/** What a parked event does next. With an error, its time is over. */
+/** What a parked event does next: request its lock as usual, send a probe, or fail with the error because its time is over. */
 export type Instruction = 'ask' | 'probe' | Error;
 
 interface Parked {
@@ -48,9 +48,9 @@ interface PausedLine {
 
 export class EventQueues {
   private readonly attempts = new Map<string, Set<Attempt>>();
-  /** The line of the next probe comes first. */
+  /** The paused queues by key. The first queue in the map sends the next probe. */
   private readonly paused = new Map<string, PausedLine>();
-  /** The events of opening lines, with the oldest last. */
+  /** The parked events of the queues that are opening, with the oldest last. */
   private toWake: Parked[] = [];
   private timer: NodeJS.Timeout | undefined;
   private isProbing = false;
@@ -66,11 +66,11 @@ export class EventQueues {
     if (attempts?.size === 0) this.attempts.delete(key);
   }
 
-  /** An event was refused. Later ones leave the strategy, because they would overtake it. */
+  /** Called when the strategy has rejected an event. Aborts the requests of later events for the key, which would otherwise overtake it. */
   pause(key: string, order: number, failure: Error): void {
     this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set(), isOpening: false });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
-      // An event with a limit of its own is never parked, so nothing may take it out of the strategy.
+      // An event that is not patient has its own limit for waiting, and is never parked. So its request must not be aborted.
       if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
       this.delete(key, attempt);
       attempt.controller.abort(failure);
@@ -78,7 +78,10 @@ export class EventQueues {
     this.planProbe();
   }
 
-  /** Waits while the line is paused. Undefined if it is open. The instruction 'probe' must be answered by {@link probed}. */
+  /**
+   * Parks an event while its key's queue is paused, and resolves to what the event does next. Returns undefined if the queue is open. After
+   * the instruction 'probe', the caller must call {@link probed}.
+   */
   park(wait: EventWait, endsAt: number): Promise<Instruction> | undefined {
     const line = this.paused.get(wait.key);
     return line && new Promise((wake) => line.parked.add({ wait, endsAt, wake }));
@@ -90,12 +93,15 @@ export class EventQueues {
     else this.planProbe();
   }
 
-  /** The method of an event has begun. A grant alone proves less, because its transaction may still fail to begin. */
+  /**
+   * Called when an event handler's method has begun, and resets the pause between probes. A granted lock alone doesn't prove that the
+   * outage is over, because the call's transaction may still fail to begin.
+   */
   noteSuccess(): void {
     if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;
   }
 
-  /** Refuses events, whether they are in the strategy or parked. */
+  /** Rejects the events that pass `isOver`, whether they are waiting in the strategy or parked. */
   interrupt(reason: Error, isOver: (wait: EventWait) => boolean): void {
     for (const attempts of this.attempts.values())
       for (const { wait, controller } of [...attempts].reverse()) if (isOver(wait)) controller.abort(reason);
@@ -121,7 +127,7 @@ export class EventQueues {
       if (line.parked.size === 0) this.paused.delete(event.wait.key);
       event.wake('ask');
     }
-    // More may have been parked meanwhile.
+    // More events may have been parked in the opening queues meanwhile.
     if (this.toWake.length === 0) this.toWake = this.openingEvents();
     if (this.toWake.length > 0) setImmediate(() => this.wakeSome());
   }
@@ -145,7 +151,7 @@ export class EventQueues {
     const first = [...this.paused].find(([, { isOpening }]) => !isOpening);
     if (first === undefined) return;
     const [key, line] = first;
-    // To the end, because the store may fail for this key only.
+    // The queue moves to the end of the rotation, because the store may fail for this key only.
     this.paused.delete(key);
     this.paused.set(key, line);
     const oldest = [...line.parked].reduce((one, other) => (one.wait.order < other.wait.order ? one : other));
@@ -154,7 +160,7 @@ export class EventQueues {
     oldest.wake('probe');
   }
 
-  /** Refuses parked events, and forgets empty lines. */
+  /** Fails the parked events that pass `isOver`, and deletes the queues that are then empty. */
   private refuse(isOver: (event: Parked) => boolean): void {
     for (const [key, { parked, failure }] of this.paused) {
       for (const event of parked) {

@@ -1,16 +1,17 @@
 /**
- * The wait of a method that handles an event. No caller tries again for it, so a refused lock is lost work.
+ * Lets event handlers wait much longer for their locks than other calls. No caller retries an event, so an event that gets no lock is lost.
  *
- *     run: until the method has begun ─► ask, per key: until the lock is granted ─► the strategy
- *          again if a lock was lost           again if the strategy refuses too early (`event-queues.ts`)
+ *     run: until the method has begun ─► acquire, per key: until the lock is granted ─► the strategy
+ *          again if a lock was lost      again if the strategy rejects too early (`event-queues.ts`)
  *
- * - An event is **patient** if no option of its method limits its wait. It waits for ten minutes, or for a longer default `waitTime`. Only
- *   a patient one asks again after a failure.
- * - Under a default `whenUnavailable: 'run'`, it waits that long only for a busy lock. A strategy reports an outage at the end of a
- *   wait, so the event asks in short waits.
- * - Inside another lock or a transaction it is an ordinary call, because it would keep those for as long as it waits.
+ * - An event is **patient** if no option of its method limits its wait. A patient event waits for ten minutes, or for a longer default
+ *   `waitTime`. Only a patient event retries after a failure.
+ * - If the module's default is `whenUnavailable: 'run'`, an event waits that long only for a busy lock. A strategy reports an outage at the
+ *   end of a wait, so the event then waits in several short requests.
+ * - Inside another lock or a transaction, a handler is an ordinary call, because the outer lock or transaction would be blocked for as long
+ *   as the handler waits.
  * - A method that has begun is never run again.
- * - `backlog.ts` keeps the waiting events within the heap, `Shutdown` ends their waits, and `drop-log.ts` logs the dropped ones.
+ * - `backlog.ts` keeps the waiting events within the heap, `Shutdown` ends their waits, and `drop-log.ts` logs the dropped events.
  */
 import { asFinalRefusal, isFinalRefusal } from '../../../contracts/internal/non-retryable-errors.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/options/lock-options.js';
@@ -34,13 +35,16 @@ import { EventQueues } from './event-queues.js';
 
 export const EVENT_WAIT_MS = 600_000;
 
-/** With less time left, a refusal is the end of the wait. */
+/** An event with less time left than this doesn't retry after a rejection. */
 const MIN_RETRY_MS = 1_000;
 
-/** At most one warning of an outage in this time. */
+/** The warning about an outage is logged at most once in this time. */
 const WARNING_INTERVAL_MS = 60_000;
 
-/** Whether a method says how long to wait or what to do without the lock. The defaults are meant for calls with a caller. */
+/**
+ * Whether a method's own options say how long to wait, or what to do without the lock. The module's defaults don't count, because they are
+ * meant for calls whose caller can try again.
+ */
 export function limitsWait(
   options: Pick<LockOptions, 'waitTime' | 'whenUnavailable' | 'whenBusy'> = {},
 ): boolean {
@@ -59,15 +63,15 @@ export class EventWaits {
   private readonly logger = new Logger('DistributedLock');
   readonly backlog: Backlog;
   readonly drops = new DropLog();
-  /** Events that come after this time are ordinary calls, because the application shuts down. */
+  /** Set by the shutdown. Events that arrive after this time are treated as ordinary calls. */
   acceptsUntil = Infinity;
-  /** By the name of the strategy. */
+  /** The queues of each strategy, by the strategy's name. */
   private readonly lines = new Map<string, EventQueues>();
   private lastOrder = 0;
   private warnedAt = -Infinity;
-  /** Events of this process that came before this time have been dropped. */
+  /** Set by the shutdown. In-process events, such as those of `@OnEvent`, that arrived before this time have been dropped. */
   private droppedUntil = -Infinity;
-  /** The whole wait of a patient event, in milliseconds. */
+  /** How long a patient event waits in total, in milliseconds. */
   private readonly maxWait: number;
   /** After how many milliseconds of an outage a patient event runs without its lock. Undefined if it never does. */
   private readonly maxOutage: number | undefined;
@@ -85,14 +89,15 @@ export class EventWaits {
   async run<T>(call: CallSpec, runner: EventRunner<T>): Promise<T> {
     const wait = this.waitOf(call);
     let hasBegun = false;
-    /** What the backlog had for the event. Undefined while the event is an ordinary call. */
+    /** Whether the backlog lets the event wait, try once, or neither. Undefined while the event is treated as an ordinary call. */
     let room: Room | undefined;
     const begin = (): void => {
       if (room !== undefined && !hasBegun) this.backlog.count(call, room, -1);
       hasBegun = true;
       this.linesOf(wait).noteSuccess();
     };
-    // The lock in which an un-awaited event was emitted may end during the first attempt.
+    // An un-awaited event that was emitted inside a lock begins as an ordinary call. That outer lock may end during the first attempt, so
+    // each attempt checks again whether the event may join the backlog.
     const mayJoin = (): boolean =>
       room === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
@@ -119,12 +124,12 @@ export class EventWaits {
   }
 
   /**
-   * Asks the strategy for one lock of an event.
+   * Acquires one lock for an event handler, and retries while the event has time left.
    *
-   * The handler keeps the locks of its earlier keys meanwhile. Only with `typeormLock()` does it release them and begin again, every five
-   * seconds: see `asOrdinary` in `lock-acquirer.ts`.
+   * The handler keeps the locks of its earlier keys meanwhile. Only with `typeormLock()` does the handler release them and begin again,
+   * every five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
    *
-   * With `redisLock()`, the queue in Redis keeps a key's events in order across processes. An event that asks again after an error of Redis
+   * With `redisLock()`, the queue in Redis keeps a key's events in order across processes. An event that retries after an error of Redis
    * can lose its position there.
    */
   async ask(
@@ -153,7 +158,8 @@ export class EventWaits {
         return await ask({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
-        // The executor runs the method without its lock. As a probe, it lets the parked events ask, so that they run too.
+        // With the default `whenUnavailable: 'run'`, the executor catches this error and runs the method without its lock. If this request
+        // was a probe, it counts as a response, so that the parked events retry and run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
         isAnswered = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
@@ -163,19 +169,20 @@ export class EventWaits {
         parked = isPatient ? lines.park(wait, endsAt) : undefined;
       } finally {
         lines.delete(key, attempt);
-        // Once this event awaits its instruction again. Otherwise the later events of its line would wake first.
+        // The probe is reported in a later microtask, once this event awaits its next instruction. Otherwise the later events of its queue
+        // would wake first.
         if (isProbe) void Promise.resolve().then(() => lines.probed(isAnswered));
       }
     }
   }
 
-  /** The shut-down drops all waiting events, and accepts no more. */
+  /** Called by the shutdown. Drops all waiting events, and lets no new event wait. */
   drop(): void {
     this.acceptsUntil = -Infinity;
     this.interrupt();
   }
 
-  /** The shut-down drops the events of the source `process` that came before a time. */
+  /** Called by the shutdown. Drops the waiting in-process events, such as those of `@OnEvent`, that arrived before `until`. */
   dropOwn(until: number): void {
     this.droppedUntil = until;
     this.interrupt();
@@ -203,9 +210,12 @@ export class EventWaits {
     };
   }
 
-  /** The call runs alone, because the later calls of a batch would share its options. */
+  /**
+   * Turns an event into a single non-waiting attempt, for a full heap. The call joins no batch, because the later calls of that batch would
+   * inherit its `waitTime: 0`.
+   */
   private asOneTry(call: CallSpec, wait: EventWait): CallSpec {
-    // A handler that wanted to wait must not skip its event in silence.
+    // A handler that was configured to wait gets an error if the lock is busy, so that its event is not skipped silently.
     const waits = resolveLockOptions(call.options, this.defaults).waitTime > 0;
     const whenBusy = waits ? (): Promise<never> => Promise.reject(noRoom(wait)) : call.options.whenBusy;
     const options = { ...call.options, waitTime: 0, whenBusy };
@@ -220,7 +230,8 @@ export class EventWaits {
     if (this.isOver(wait)) return false;
     if (!(error instanceof LockShutdownError))
       return wait.isPatient && mayPass(error) && endsAt - performance.now() > MIN_RETRY_MS;
-    // `rejectWaiters` was meant for other calls. A strategy that rejects the event again has closed.
+    // The shutdown's `rejectWaiters` rejects all waiters, but is meant only for ordinary calls, so an event retries once. A second
+    // `LockShutdownError` means that the strategy has closed.
     const isFirst = !wait.wasRejected;
     wait.wasRejected = true;
     return isFirst;
@@ -238,7 +249,7 @@ export class EventWaits {
 function withWait(call: CallSpec, wait: EventWait, maxWait: number, now: number): CallSpec {
   if (!wait.isPatient) return { ...call, wait };
   const left = Math.max(0, maxWait - (now - wait.since));
-  // The calls of a batch share their options.
+  // A call with `batch` gets the full `maxWait` instead of its remaining time, because all calls of a batch share one call's options.
   return {
     ...call,
     wait,
@@ -265,7 +276,7 @@ function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undef
 /**
  * Whether a later attempt may succeed. A lock can be lost before the method begins, while the call waits for its next key or its fence.
  *
- * A configuration error, such as a missing table, is not among these, so it fails the event at once.
+ * A configuration error, such as a missing table, is not transient, so it fails the event at once.
  */
 export function mayPass(error: unknown): boolean {
   const kinds = [LockBusyError, LockUnavailableError, LockLostError, StaleLockError];

@@ -1,9 +1,12 @@
 /**
- * No sender can await a listener of `emit()` or `publish()`. If that borrowed the sender's key at once, both would run under one lock. So
- * its call for such a key is made when the sender's method has ended, and is then an un-awaited nested call like any other. A key that a
- * watched client's transaction keeps is taken after that transaction, because the listener would read beside it.
+ * Delays the locked call of an event listener that needs its sender's key. The **sender** is the code that emitted the event.
  *
- * A listener of `emitAsync()` is a part of its sender, but only while `emitAsync()` waits for it.
+ * A sender can't await a listener of `emit()` or `publish()`. If the listener borrowed the sender's key at once, both would run in parallel
+ * under one lock. So the listener's call waits until the sender's method has ended, and is then an un-awaited nested call like any other.
+ * If the transaction of a watched database client keeps the key, the call waits until that transaction has ended, because the listener's
+ * reads would run outside the transaction.
+ *
+ * A listener of `emitAsync()` counts as a part of its sender, but only while `emitAsync()` waits for it.
  */
 import { AsyncResource } from 'node:async_hooks';
 import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
@@ -32,27 +35,33 @@ import type { LockedCall } from '../../execution/locked-call.js';
 interface BlockingSender {
   readonly node: TreeNode;
   readonly end: Promise<unknown>;
-  /** Makes it fail at its own end, and resolves `end` now. */
+  /** Makes the sender's method or transaction fail with this error when it ends, and resolves `end` at once. */
   fail(error: Error): void;
 }
 
-/** Asks outside all requests, because an ORM also finds a transaction by the async context, which each listener has from its sender. */
+/**
+ * Checks whether the values contain a handle of the transaction. The check runs outside any request's async context, because an ORM also
+ * finds transactions through that context, which each listener inherits from its sender.
+ */
 const isAmong = AsyncResource.bind((transaction: TransactionScope, values: readonly unknown[]) =>
   transaction.isAmong(values),
 );
 
-/** Runs listeners that the running code can't await. */
+/** Wraps `emit()` or `publish()`, whose listeners the running code can't await, and records that code as their sender. */
 export function asListeners<T>(event: readonly unknown[], emit: () => T): T {
   const frame = frameOfSender();
   return frame === undefined ? emit() : senders.run({ frame, event }, emit);
 }
 
-/** Runs `emitAsync()`. A call that its listeners make after it has settled is treated like that of a listener of `emit()`. */
+/**
+ * Wraps `emitAsync()`. If a listener makes a locked call after `emitAsync()` has settled, that call is treated as if `emit()` had been
+ * used.
+ */
 export function asAwaitedListeners(event: readonly unknown[], emit: () => unknown): unknown {
   const frame = frameOfSender();
   if (frame === undefined) return emit();
   const sender: Sender = { frame, event, awaiting: { outer: senders.getStore() } };
-  // Returns another promise, so that Node still reports an error that the application doesn't handle.
+  // The result is a new promise, so that Node still reports an unhandled rejection if the application doesn't catch the error.
   return andFinally(Promise.resolve(senders.run(sender, emit)), () => (sender.awaiting = undefined));
 }
 
@@ -60,7 +69,10 @@ function frameOfSender(): Frame | undefined {
   return ambientTransactionRunner()?.(activeFrame) ?? activeFrame();
 }
 
-/** Resolves when a listener's call may be made. Undefined for other calls, and if it may be made now. */
+/**
+ * If a listener's call needs a key that the event's sender holds, returns a promise that resolves when the call may proceed. Returns
+ * undefined if the call may proceed at once, or is not made by a listener.
+ */
 export function afterSender(
   call: LockedCall,
   strategyOf: (typed: string) => LockStrategy,
@@ -77,12 +89,13 @@ export function afterSender(
     const strategy = strategyOf(typed);
     const lender = lenderOf(call.outer, strategy, key);
     if (own.some((node) => node === lender?.owner)) continue;
-    // Once this one has ended, the call asks again, and so meets those further out.
+    // The call waits for the innermost blocking sender only. It then comes here again, and finds the senders further out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
       const keeper = blockingSenderAt(frame, strategy, key, given);
       if (keeper !== undefined) return waitFor(keeper, call, typed, own);
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
-      // The event's transaction would be over when a method further out ends.
+      // If the event or the arguments contain this transaction, the listener wants to use it. The search stops here, because the
+      // transaction would be over by the time a method further out ends.
       if (isAmong(frame.transaction, given) ?? coordinator.carriedBy(given) === frame.transaction) break;
     }
   }
@@ -106,7 +119,7 @@ function writesWithKeyOf(
   });
 }
 
-/** The values in the plain properties of an event. */
+/** The values of an event's own data properties. Getters are not run. */
 export function valuesOf(event: unknown): readonly unknown[] {
   if (typeof event !== 'object' || event === null || ArrayBuffer.isView(event)) return [];
   return Object.values(Object.getOwnPropertyDescriptors(event)).map(({ value }): unknown => value);
@@ -120,7 +133,7 @@ function blockingSenderAt(
 ): BlockingSender | undefined {
   if (isScopeFrame(frame)) {
     const { node, transaction } = frame;
-    // A test's transaction ends only with the test.
+    // A listener doesn't wait for a test's transaction, which ends only with the test.
     if (transaction.hasEnded || strategy.isOfTest === true || !isKeptBy(transaction, strategy, key))
       return undefined;
     if (isAmong(transaction, given) !== false) return undefined;
@@ -140,7 +153,8 @@ function blockingSenderAt(
 }
 
 /**
- * Only time tells a sender that waits for its listener from a slow one. Either fails then. The listener goes on, which ends such a wait.
+ * Waits until the sender has ended. A sender that awaits its listener's result would deadlock, and only a timeout can detect that. So after
+ * the timeout the sender fails, even if it is merely slow. The listener then proceeds, which ends the deadlock.
  *
  * @param own - the listener's own calls and savepoints, which the sender may need
  */
@@ -162,6 +176,6 @@ function waitFor(
   const wait = { blockers: () => [keeper.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
   void keeper.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
-  // MikroORM then forgets the sender's committed transaction, which would reject the listener's queries.
+  // The empty `outsideLocks()` makes MikroORM forget the sender's committed transaction, which would reject the listener's queries.
   return keeper.end.then(() => outsideLocks(() => undefined));
 }

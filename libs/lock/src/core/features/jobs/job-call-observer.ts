@@ -1,6 +1,7 @@
 /**
- * Tells the caller of a job's method what its locked call did. The method's result can't: a skipped call resolves like one that ran,
- * and a decorator above the lock may swallow an error. The async context tells that call from a manual one at the same time.
+ * Tells the scheduler that calls a job's method whether the locked call actually ran. The method's result can't tell: a skipped call
+ * resolves like one that ran, and a decorator above the lock may swallow an error. The watcher travels in the async context, so a manual
+ * call of the same method at the same time is not mistaken for the scheduled one.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../../utils/process-global.js';
@@ -8,7 +9,7 @@ import { currentLease, type Lease } from '../../call/lease.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
 export interface CallWatcher extends Pick<CallSpec, 'asksAgain'> {
-  /** The method: `Settlement.settle`. */
+  /** The name of the watched method: `Settlement.settle`. */
   readonly label: string;
   /** Called when the locked call is made. */
   called(result: Promise<unknown>): void;
@@ -21,18 +22,18 @@ const watching = processGlobal('call-watchers', () => ({
   count: 0,
 }));
 
-/** Runs work that calls the watcher's method. */
+/** Runs `work`, and notifies the watcher when `work` calls the watched method. */
 export async function watchCalls(watcher: CallWatcher, work: () => unknown): Promise<void> {
   watching.count += 1;
   try {
     await watching.context.run(watcher, work);
   } finally {
-    // A context in use slows down every promise of the process.
+    // The storage is disabled between jobs, because an enabled `AsyncLocalStorage` slows down every promise of the process.
     if ((watching.count -= 1) === 0) watching.context.disable();
   }
 }
 
-/** Makes a locked call by `run`, and tells its watcher, if it has one. */
+/** Makes a locked call through `run`, and notifies the watcher in the async context if that watcher is for this method. */
 export function watched<T>(
   call: CallSpec,
   work: () => Promise<T>,
@@ -43,7 +44,7 @@ export function watched<T>(
   if (watcher?.label !== call.label) return run(call, work);
   const result = run({ ...call, asksAgain: watcher.asksAgain }, () => {
     watcher.entered(currentLease());
-    // The body may call the method again, also on another object.
+    // The body runs without the watcher, because it may call the same method again, even on another object.
     return context.run(undefined, work);
   });
   watcher.called(result);

@@ -1,4 +1,4 @@
-/** What the record of a job becomes after an event. `stored-job.ts` has the rules. */
+/** Pure functions that compute a job's new record from its old record and one event. `stored-job.ts` has the rules. */
 import { overdueAt } from './job-status.js';
 import {
   dueOf,
@@ -11,23 +11,25 @@ import {
 } from './stored-job.js';
 import type { Due } from './tick.js';
 
-/** For how long a record outlives the next tick of the last server that had its job. */
+/** A job's record is deleted this long after the next tick that the last server with this job had planned. */
 const KEEP_MS = 30 * 24 * 3_600_000;
 
-/** For how long old servers may still run a job, after a new one has changed its schedule or disabled it. */
+/**
+ * During a rolling deployment, old servers may still run a job for this long after a new server has changed its schedule or disabled it.
+ */
 const ROLL_OUT_MS = 600_000;
 
-/** Maximum number of living runs in a record: the one that holds the key, and those that wait for it. */
+/** The maximum number of active runs in a record: the run that holds the key, and the runs that wait for it. */
 const MAX_LIVING_RUNS = 4;
 
 /**
- * What a process tells the record.
- * - `scheduled`: it fires the job from now on.
- * - `stopped`: it no longer does.
- * - `disabled`: it has started without firing the job.
- * - `run`: the state of a tick that it has claimed.
- * - `skipped`: that tick found the job's key held.
- * - `claimed elsewhere`: a process has claimed a tick, and recorded no run. The tick stays due, because that process may have died.
+ * What a process reports about a job:
+ * - `scheduled`: the process fires the job from now on.
+ * - `stopped`: the process no longer fires the job.
+ * - `disabled`: the process has started with the job disabled.
+ * - `run`: the state of the run for a tick that the process has claimed.
+ * - `skipped`: the claimed tick did not run, because the job's key was held.
+ * - `claimed elsewhere`: some process has claimed a tick, and recorded no run. The tick stays due, because that process may have died.
  */
 export type JobFact =
   | { readonly kind: 'scheduled' | 'stopped' | 'disabled' }
@@ -37,20 +39,21 @@ export type JobFact =
 
 export type JobEvent = JobFact & {
   readonly job: JobName;
-  /** The schedules of the process's other jobs with this key. Their methods may have the same label. */
+  /** The schedules of this process's other jobs with the same key. They tell the jobs' records apart if the methods have the same label. */
   readonly siblings: readonly string[];
   readonly at: number;
   /** The process's next tick after `at`. */
   readonly next: Due | null;
 };
 
-/** The jobs of a key after an event. */
+/** Applies an event to the records of all jobs with one key, and returns the new records. */
 export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clocks): readonly StoredJob[] {
   const { job, siblings, next } = event;
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  // The time of the write, not of the event: the store may have lost a record and its claims in between.
+  // A new record's `usedUntil` is the time of this write, and not of the event, because the store may have lost a record and its claims in
+  // between. Catching up an earlier tick could then run it twice.
   const old = found ?? {
     ...job,
     since: event.at,
@@ -94,7 +97,10 @@ function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
   }
 }
 
-/** A tick of the old schedule that is overdue stays so. None of either schedule is caught up. */
+/**
+ * Updates a record whose job may have a new schedule. An overdue tick of the old schedule stays overdue, but no earlier tick of either
+ * schedule is caught up.
+ */
 function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJob {
   if (job.schedule === name.schedule) return { ...job, ...name };
   const due = dueOf(job);
@@ -108,7 +114,10 @@ function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJ
   };
 }
 
-/** The ticks while it was stopped were not due. One that was missed before stays overdue, and can be caught up until the next. */
+/**
+ * Updates the record of a stopped job that is scheduled again. The ticks during the stop don't count as missed. A tick that was missed
+ * before the stop stays overdue, and can be caught up until the next tick.
+ */
 function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   const { stoppedAt } = job;
   if (stoppedAt === undefined) return job;
@@ -124,7 +133,7 @@ function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   };
 }
 
-/** A run shows that a server still fires the job, and by which schedule. */
+/** Updates a record after a scheduled run, which proves that a server still fires the job, and shows that server's schedule. */
 function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: StoredRun): StoredJob {
   const job = startedAt > old.since + ROLL_OUT_MS ? rescheduled(old, event) : old;
   if (job.schedule !== event.job.schedule) return job;
@@ -145,14 +154,14 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
-    // A living run may still be skipped.
+    // Only ended runs move `due`, because an active run may still be waiting for the key, and be skipped.
     due: all.reduce((due, each) => (isAlive(each, now) ? due : later(due, each.next)), job.due),
     runs: all.filter((each) => each === ended || living.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
   };
 }
 
-/** The tick stays due, unless it was another run of the job that held the key. */
+/** Removes a skipped run from the record. Its tick stays due, unless the key was held by another run of the same job. */
 function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const runs = job.runs.filter(({ id }) => id !== run.id);
   const isServed = runs.some((other) => isAlive(other, now));

@@ -1,4 +1,6 @@
-/** Reads and changes the texts of a `JobStore`. `stored-job.ts` says what they mean. */
+/**
+ * Reads and updates the records of scheduled jobs, which a `JobStore` keeps as one JSON text per key. `stored-job.ts` explains the records.
+ */
 import { hash } from 'node:crypto';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../../contracts/job-record.js';
 import { jobStoreOf, type JobStore, type StoredText } from '../../../contracts/internal/job-store.js';
@@ -8,10 +10,12 @@ import type { LockStrategyProvider } from '../../execution/lock-strategy.provide
 import { lifeLeft, recordOf } from './job-status.js';
 import { isStoredJob, type Clocks, type StoredJob } from './stored-job.js';
 
-/** How often a change is tried. Each failure means that another process has made its own. */
+/** How often a compare-and-swap of a record is tried. Each failure means that another process has changed the record meanwhile. */
 const MAX_TRIES = 20;
 
-/** A job can have thousands of keys. Only people read this text: the id tells keys apart. */
+/**
+ * The stored key is cut to this length, because a job can have thousands of keys. Only people read it, and the `id` tells records apart.
+ */
 const MAX_SHOWN_KEY_LENGTH = 2_048;
 
 type Strategies = Pick<LockStrategyProvider, 'names' | 'get'>;
@@ -23,7 +27,10 @@ export interface KeyRecords {
   readonly now: Clocks;
 }
 
-/** A later release raises it only if this one would misread its texts. It may add fields without that. */
+/**
+ * The version of the stored format. A later release raises it only if this release would misread the new texts. Adding fields needs no new
+ * version.
+ */
 const FORMAT = 1;
 
 /** The text of a key in the store, as JSON. */
@@ -34,7 +41,10 @@ interface KeyText extends Omit<KeyRecords, 'now'> {
 
 const NO_TEXT: KeyText = { format: FORMAT, id: '', key: '', jobs: [] };
 
-/** Changes the jobs of a key in one step, and resolves to the result. `change` may be called again, also on its own result. */
+/**
+ * Atomically updates the records of the jobs with one key, and resolves to the new records. `change` may be called several times, even on
+ * its own result.
+ */
 export function changeJobs(
   store: JobStore,
   key: string,
@@ -69,7 +79,10 @@ async function changeText(
   throw new LockUnavailableError(`other processes changed the record ${MAX_TRIES} times in a row.`, { key });
 }
 
-/** Leaves out the records that have expired or can't be read, so the next write drops them. A later format shows no records. */
+/**
+ * Parses a stored text. Records that have expired or can't be read are left out, so the next write deletes them. A text in a later format
+ * yields no records.
+ */
 function parse({ text, now: store }: StoredText): KeyText & KeyRecords {
   const now = { own: Date.now(), store };
   try {
@@ -83,7 +96,7 @@ function parse({ text, now: store }: StoredText): KeyText & KeyRecords {
   }
 }
 
-/** The records of all jobs, by key. */
+/** The records of all jobs, sorted by key. */
 export async function listJobs(
   strategies: Strategies,
   options: JobListOptions,
@@ -102,7 +115,7 @@ export async function listJobs(
       );
     }),
   );
-  // Two strategies may have the same store.
+  // Two strategies may use the same store, and would then list each record twice. The entry of the job's own strategy wins.
   const records = new Map<string, JobRecord>();
   for (const { identity, isWriter, ...record } of lists.flat()) {
     if (isWriter || !records.has(identity)) records.set(identity, record);
@@ -112,7 +125,7 @@ export async function listJobs(
   );
 }
 
-/** Resolves to whether there was a record. */
+/** Deletes the records of a job's key, and resolves to whether there was one. */
 export async function forgetJob(
   strategies: Strategies,
   key: string,
@@ -153,6 +166,6 @@ function keepers(
   });
 }
 
-/** For messages. */
+/** The strategies that keep records of jobs, as error messages name them. */
 export const STRATEGIES_WITH_JOB_STORE =
   'redisLock(), sqlLock() and memoryLock() (which holds in one process only)';

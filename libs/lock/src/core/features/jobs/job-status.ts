@@ -1,31 +1,35 @@
-/** What the record of a job means at a given time. `stored-job.ts` has the rules. */
+/**
+ * Pure functions that compute a job's status, such as overdue or failed, from its record and the current time. `stored-job.ts` has the
+ * rules.
+ */
 import type { JobRecord, JobRun, JobStatus } from '../../../contracts/job-record.js';
 import { dueOf, isAlive, type Clocks, type StoredJob, type StoredRun } from './stored-job.js';
 import { MAX_CLOCK_ERROR_MS, type Due } from './tick.js';
 
-/** For how long a tick may wait for its run. A claim is tried again for that long. */
+/** A tick counts as overdue if it has no run after this time. A server retries its claim of a tick for the same time. */
 export const OVERDUE_AFTER_MS = 60_000;
 
-/** From when on a tick without a run is overdue. */
+/** The time from which a tick without a run counts as overdue. */
 export function overdueAt(due: Due): number {
   return (due.isSlot ? due.tick.until : due.at) + OVERDUE_AFTER_MS;
 }
 
-/** {@link dueOf}, unless the job was stopped before that tick. */
+/** The first tick that has not run yet. Null if there is none, or if the job was stopped before that tick. */
 function awaitedTick(job: StoredJob): Due | null {
   const due = dueOf(job);
   return due !== null && due.at <= (job.stoppedAt ?? Infinity) ? due : null;
 }
 
 /**
- * The present by the clock of the job's servers. It goes by the store's clock, so the reader's may be wrong. If the reader's is
- * further ahead than clocks may differ, the store's has fallen behind.
+ * The current time by the clock of the servers that run the job. It is derived from the store's clock, because the clock of the reading
+ * process may be wrong. But if the reader's clock is further ahead than any server's may be, the store's clock must have fallen behind, and
+ * the reader's clock sets a lower bound.
  */
 function timeOf({ skew }: StoredJob, now: Clocks): number {
   return Math.max(now.store - skew, now.own - MAX_CLOCK_ERROR_MS);
 }
 
-/** Milliseconds until the record goes away. */
+/** Milliseconds until the record expires. */
 export function lifeLeft(job: StoredJob, now: Clocks): number {
   return job.keepUntil - timeOf(job, now);
 }
@@ -37,17 +41,18 @@ function isOverdue(job: StoredJob, now: Clocks): boolean {
   return due !== null && timeOf(job, now) > overdueAt(due);
 }
 
-/** Whether the record allows a late run of a tick at all. The window and the claim decide the rest. */
+/** Whether the record shows that a tick was missed, and so may be caught up. The option `catchUp` and the claim decide whether it is. */
 export function isMissed(job: StoredJob, { tick, at }: Due): boolean {
   const due = awaitedTick(job);
   return due !== null && due.at <= at && job.stoppedAt === undefined && tick.at > job.usedUntil;
 }
 
-/** The record as users see it. */
+/** Converts a stored record to the `JobRecord` that `LockService.jobs()` returns. */
 export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   const { label, strategy, schedule, runs, lastSuccess } = job;
   const newest = runs.at(-1);
-  // Of several living runs, the oldest has the key. A later run whose server has died was only waiting for that key.
+  // If several runs are active, the oldest holds the key, and is shown as the last run. A later run whose server has died was only waiting
+  // for that key, so it is not shown as interrupted.
   const last = (newest?.outcome === 'running' && runs.find((run) => isAlive(run, now))) || newest;
   const lastRun = last && runOf(last, now);
   const before = last && runs.slice(0, runs.indexOf(last)).findLast((run) => !isAlive(run, now));
@@ -65,7 +70,10 @@ export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   };
 }
 
-/** A run that has only begun doesn't end the trouble. Otherwise a job that always fails would be fine for most of the time. */
+/**
+ * The status of a job. While a run is in progress, the run before it still decides. Otherwise a job that always fails would look fine for
+ * most of the time.
+ */
 function verdictOf(
   last: JobRun | undefined,
   before: JobRun | undefined,

@@ -5,25 +5,25 @@ import { maskSecrets } from '../../../utils/secrets.js';
 import { afterEvent, type JobEvent } from './job-events.js';
 import { changeJobs, type KeyRecords } from './job-records.js';
 
-/** The pauses between the tries of a write. They double. */
+/** The pause before a failed write is retried. It doubles with each failure, up to the maximum. */
 const MIN_PAUSE_MS = 500;
 const MAX_PAUSE_MS = 30_000;
 
 const MAX_WAITING_SKIPS = 20;
 
-/** The writers of each store whose last write has failed. The first of them logs a line for all. */
+/** For each store, the writers whose last write has failed. Only the first of them logs a warning, so an outage causes one line. */
 const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
 
 /**
- * Sends the events of one job to its record, in the background and one write at a time. An event waits until the store has it, or
- * until a newer one makes it needless. So few events wait, however long the store is unavailable.
+ * Writes the events of one job to its record, in the background and one write at a time. An event stays queued until the store has it, or
+ * until a newer event replaces it. So only a few events are queued, however long the store is unavailable.
  */
 export class RecordWriter {
-  /** By what they tell, the oldest first. */
+  /** The events that are not written yet, by their topic (see `topicOf`), the oldest first. */
   private readonly waiting = new Map<string, JobEvent>();
-  /** Settles when the last write has. */
+  /** Resolves when the latest write has succeeded or failed. */
   private last: Promise<unknown> = Promise.resolve();
-  /** The write that has not begun yet. */
+  /** The next write, which waits for the running one. All new events share it. */
   private queued: Promise<KeyRecords> | undefined;
   private retry: NodeJS.Timeout | undefined;
   private pause = MIN_PAUSE_MS;
@@ -42,16 +42,17 @@ export class RecordWriter {
     return this.failing.has(this);
   }
 
-  /** For how many milliseconds the present write has been under way. */
+  /** For how many milliseconds the current write has been running. 0 if there is none. */
   get lag(): number {
     return this.writingSince === undefined ? 0 : performance.now() - this.writingSince;
   }
 
-  /** Resolves when the store has the event, or the first try has failed. */
+  /** Queues an event. Resolves when the store has the event, or when the first attempt to write it has failed. */
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    // The store may have the start of each skipped run, and only that run's own event takes the start back.
+    // The record may already show a skipped run as started, and only that run's own `skipped` event removes it. So these events don't
+    // replace each other, unless too many are queued.
     const topic =
       event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);
@@ -112,14 +113,15 @@ export class RecordWriter {
     }
     this.failing.add(this);
     clearTimeout(this.retry);
-    // The next event tries again. A timer would keep a serverless database awake for ever.
+    // A configuration error, such as a missing table, is retried only with the next event. A retry timer would keep a serverless database
+    // awake forever.
     if (error instanceof LockConfigurationError) return;
     this.retry = setTimeout(() => void this.flush(), this.pause).unref();
     this.pause = Math.min(2 * this.pause, MAX_PAUSE_MS);
   }
 }
 
-/** Of two events with one topic, the record needs only the newer. */
+/** Groups the events that replace each other: of two queued events with the same topic, the record needs only the newer one. */
 function topicOf(event: JobEvent): string {
   if (event.kind !== 'run') return event.kind;
   return event.run.endedAt === undefined ? event.run.id : event.run.outcome;

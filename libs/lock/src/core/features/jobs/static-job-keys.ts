@@ -3,13 +3,13 @@ import { isOverlong } from '../../../contracts/keys/lock-key.js';
 const MAX_FIXED_KEYS = 100;
 
 /**
- * The keys that one job uses at every run. Its source doesn't tell: `'sync:<this.region>'` and `() => 'report'` are fixed, and
- * `'mail:<user>'` makes millions. So the first keys of each job count as fixed.
+ * Guesses whether a job uses the same keys at every run. The decorator doesn't tell: `'sync:<this.region>'` and `() => 'report'` are fixed,
+ * while `'mail:<user>'` makes millions of keys. So the first 100 keys of each job count as fixed.
  */
 export class FixedKeys {
   private readonly keys = new Set<string>();
 
-  /** Notes the keys of a run, and returns whether they are all fixed. */
+  /** Records the keys of a run, and returns whether they all count as fixed. */
   note(keys: readonly string[]): boolean {
     for (const key of keys) {
       if (this.keys.size < MAX_FIXED_KEYS && !isOverlong(key)) this.keys.add(key);

@@ -1,5 +1,5 @@
 /**
- * The record of a job with `oncePerTick`, as the store has it. This file, `job-events.ts` and `job-status.ts` decide by values only.
+ * The record of a job with `oncePerTick`, as the store has it. This file, `job-events.ts` and `job-status.ts` have only pure functions.
  *
  *     nest/schedules/job-recorder.ts   makes the events of one job in one process
  *       record-writer.ts               sends them in the background, until the store has them
@@ -7,11 +7,12 @@
  *           job-events.ts              what a record becomes after an event
  *           job-status.ts              what a record means
  *
- * - **A key has one text**, with one entry per job. A job is known by its schedule, or else by its method. So it keeps its record
- *   when one of them changes, and an hourly and a daily job can share a key.
+ * - **A key has one text**, with one entry per job. A job is identified by its schedule, or else by its method's name. So a job keeps its
+ *   record when one of the two changes, and an hourly and a daily job can share a key.
  * - **Events may come late, twice and in any order.** So runs are ordered by their ticks, and `due` only moves forward.
- * - **Only a tick that was served moves `due`.** A server that starts leaves it, so a missed tick stays visible.
- * - **A run shows that it is alive** by writing again within its `ttl`. Its lock can't tell, because `holdAtLeast` outlives a crash.
+ * - **Only a tick that was served moves `due`.** A server that starts doesn't change `due`, so a missed tick stays visible.
+ * - **A run shows that it is alive** by writing again within its `ttl`. The run's lock proves nothing, because `holdAtLeast` outlives a
+ *   crash.
  * - **The record never grants a run.** The claim of the tick does that.
  *
  * Times are milliseconds since 1970, by the clock of the server that wrote them.
@@ -24,15 +25,18 @@ export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> 
   readonly tick: number;
   readonly startedAt: number;
   readonly endedAt?: number;
-  /** The next tick after the run's last sign of life. Null if there is none, and absent for a tick of `fireTick`. */
+  /** The next tick after the run's last heartbeat. Null if the schedule has no further tick, and absent for a run started by `fireTick`. */
   readonly next?: Due | null;
-  /** While it is running: when it counts as interrupted, by the store's clock. */
+  /** For a running run: the time at which it counts as interrupted unless it writes again, by the store's clock. */
   readonly aliveUntil?: number;
-  /** From when on the run makes its job overdue. Absent with `holdAtMost` or without a next tick, and optional in the stored format. */
+  /**
+   * If the run is still going at this time, its job counts as overdue. Absent with `holdAtMost` or without a next tick, and optional in the
+   * stored format.
+   */
   readonly overdueAt?: number;
 }
 
-/** How a server knows a job. */
+/** What identifies a job among the jobs with the same key. */
 export interface JobName {
   readonly label: string;
   readonly strategy: string;
@@ -40,26 +44,29 @@ export interface JobName {
 }
 
 export interface StoredJob extends JobName {
-  /** Since when it has this schedule. */
+  /** Since when the job has had this schedule. */
   readonly since: number;
-  /** The first tick that no run has served, apart from the `next` of its runs. Null if there is none. */
+  /** The first tick that has not run yet, or null if there is none. The `next` of a run may be later, so read it through {@link dueOf}. */
   readonly due: Due | null;
-  /** No tick up to this time is caught up. */
+  /** Ticks up to this time are never caught up. */
   readonly usedUntil: number;
-  /** The newest run that has ended, and the living ones, in the order of their ticks. */
+  /** The newest run that has ended, and the active runs, in the order of their ticks. */
   readonly runs: readonly StoredRun[];
   readonly lastSuccess?: StoredRun;
   readonly stoppedAt?: number;
-  /** Whether it counts as stopped because a process has started with the job disabled. */
+  /** Whether the job counts as stopped because a process has started with the job disabled. */
   readonly isDisabled?: boolean;
-  /** Whether other processes have gone on to run it even so, as batch servers beside web servers do. Disabling then says nothing. */
+  /**
+   * Whether some processes have kept running the job after others disabled it, as with batch servers beside web servers. A process that
+   * starts with the job disabled then no longer marks the job as stopped.
+   */
   readonly isMixed?: boolean;
-  /** By how much the store's clock was ahead of the last writer's. */
+  /** By how many milliseconds the store's clock was ahead of the clock of the last server that wrote this record. */
   readonly skew: number;
   readonly keepUntil: number;
 }
 
-/** The present, by the clocks of this process and of the store. */
+/** The current time, by the clock of this process and by the clock of the store. */
 export interface Clocks {
   readonly own: number;
   readonly store: number;
@@ -69,13 +76,13 @@ export function isAlive({ outcome, aliveUntil = 0 }: StoredRun, now: Clocks): bo
   return outcome === 'running' && aliveUntil > now.store;
 }
 
-/** Null is later than every tick. */
+/** The later of two ticks. Null means that the schedule has ended, so it is later than every tick. */
 export function later(one: Due | null, other: Due | null | undefined): Due | null {
   if (other === undefined) return one;
   return one === null || other === null ? null : other.at > one.at ? other : one;
 }
 
-/** The first tick that no run has served. Null if there is none. */
+/** The first tick of a job that has not run yet. Null if the schedule has no further tick. */
 export function dueOf({ due, runs }: Pick<StoredJob, 'due' | 'runs'>): Due | null {
   return runs.reduce((latest, { next }) => later(latest, next), due);
 }
