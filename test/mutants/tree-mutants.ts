@@ -46,7 +46,7 @@ const OTHER_ROWS = /deep equality/;
 export const TREE_MUTANTS: readonly Mutant[] = [
   without(
     'lets siblings run side by side',
-    ['core/call-tree/hold', 'loan.queueAt(this.turns, wish);', ''],
+    ['core/call-tree/hold', 'loan.queueAt(this.turns, turnOptions);', ''],
     'siblings take turns',
     /Expected: 10/,
   ),
@@ -94,7 +94,11 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   without(
     'releases before the application’s commit',
-    ['core/call-tree/reentrancy', 'wish.limit === undefined || transaction.begunBy', 'transaction.begunBy'],
+    [
+      'core/call-tree/reentrancy',
+      'request.limit === undefined || transaction.begunBy',
+      'transaction.begunBy',
+    ],
     'a lock lasts until the application',
     /would release the lock before the commit/,
   ),

@@ -124,13 +124,13 @@ export function currentFrame(): Frame | undefined {
  * itself again with a timer would keep all its earlier runs in memory.
  */
 export function activeFrame(): Frame | undefined {
-  const innermost = firstLiving(frames.getStore());
+  const innermost = firstActiveFrame(frames.getStore());
   for (let frame = innermost; frame !== undefined; frame = frame.outer)
-    frame.outer = firstLiving(frame.outer);
+    frame.outer = firstActiveFrame(frame.outer);
   return innermost;
 }
 
-function firstLiving(from: Frame | undefined): Frame | undefined {
+function firstActiveFrame(from: Frame | undefined): Frame | undefined {
   let frame = from;
   for (; frame?.node.isOver === true; frame = frame.outer) {
     const { kind, hasFailed, label, followUps } = frame.node;
@@ -163,9 +163,9 @@ export function enterFrame(frame: Frame): void {
  * Runs a strategy's acquire or release, and flags the frame as a store request. A strategy may keep its locks in the application's
  * database, and its queries then rightly run outside the transaction of the running code.
  */
-export function runAsStoreRequest<T>(ask: () => T): T {
+export function runAsStoreRequest<T>(request: () => T): T {
   const frame = currentFrame();
-  return frame === undefined ? ask() : frames.run({ ...frame, isAskingStore: true }, ask);
+  return frame === undefined ? request() : frames.run({ ...frame, isAskingStore: true }, request);
 }
 
 export function runInside<T>(node: TreeNode, work: () => T): T {

@@ -17,7 +17,7 @@ import { TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 import { Latch } from '../../utils/promises.js';
 
 /** A lock that a store has granted. The hold that acquired the lock and all holds that borrow it share this object. */
-export interface Granted {
+export interface GrantedLock {
   readonly key: string;
   readonly lease: StrategyLease;
   readonly strategy: LockStrategy;
@@ -36,7 +36,7 @@ export interface PendingCommit {
    * could be waiting for a query that the library can't see.
    */
   readonly stalledFor?: number | undefined;
-  /** For messages: the name of the object through which this ORM sends a query into the transaction, such as `tx`. */
+  /** For messages: the object through which this ORM sends queries into the transaction, as in "the manager of that transaction". */
   readonly wording?: { readonly handle: string };
 }
 
@@ -52,14 +52,14 @@ export interface HoldListener {
  */
 export class Hold implements TurnTaker {
   /** For a borrower with the option `limit`: how many borrowers may run at the same time. Undefined if this hold must run alone. */
-  sharing: number | undefined;
+  turnLimit: number | undefined;
   /** The `holdAtMost` limits that end this hold: that of its owner, and those of the calls that it borrows from. */
   timeLimits: readonly TimeLimit[];
   /** The transaction that this hold protects. If that transaction's commit is under way, the release waits for the commit. */
   transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
   /** Called if the owner leaves before {@link markUsed}, as when the call could not get another of its keys. */
-  ifUnused: (() => void) | undefined;
+  onUnused: (() => void) | undefined;
   /** The queue in which the nested calls that borrow this hold wait for their turns. */
   turns: TurnQueue | undefined;
   /** Borrowers with a `limit` run in parallel. If they make exclusive nested calls for this key, those calls take turns in this queue. */
@@ -67,7 +67,7 @@ export class Hold implements TurnTaker {
   /** The queue in which this hold waits for its own turn. */
   private queue: TurnQueue | undefined;
   /** How long and with which signal this hold will wait for its turn. Cleared once {@link takeTurn} has begun. */
-  private wish: TurnOptions | undefined;
+  private turnOptions: TurnOptions | undefined;
   private borrowers: Set<Hold> | undefined;
   /** The hold that got the lock from the store: this hold itself, or its outermost lender. */
   readonly first: Hold;
@@ -77,7 +77,7 @@ export class Hold implements TurnTaker {
   private hasEnded: Latch<void> | undefined;
 
   constructor(
-    readonly granted: Granted,
+    readonly granted: GrantedLock,
     public owner: TreeNode,
     readonly lender?: Hold,
   ) {
@@ -133,41 +133,41 @@ export class Hold implements TurnTaker {
    * Lends the key to a nested call or transaction, and returns the borrower's hold. The lock stays held until that hold ends. Without
    * `turnOptions`, the borrower runs at once instead of waiting for a turn.
    */
-  lendTo(owner: TreeNode, limit: number | undefined, wish: TurnOptions | undefined): Hold {
+  lendTo(owner: TreeNode, limit: number | undefined, turnOptions: TurnOptions | undefined): Hold {
     this.checkReentry(limit);
     if (this.isLost) for (const signal of this.signals) signal.throwIfAborted();
     const loan = new Hold(this.granted, owner, this);
     this.turns ??= new TurnQueue();
-    const isShared = limit !== undefined && (this.sharing ?? this.granted.limit) !== undefined;
-    if (wish === undefined || (isShared && wish.isLent)) {
+    const isShared = limit !== undefined && (this.turnLimit ?? this.granted.limit) !== undefined;
+    if (turnOptions === undefined || (isShared && turnOptions.isHeldByCaller)) {
       loan.turns = this.turns;
-      loan.sharing = this.sharing;
+      loan.turnLimit = this.turnLimit;
       return loan;
     }
     // If the lock is held with a `limit`, the store has granted only one permit. Calls nested in the holder have returned above, but calls
     // that borrow the permit from a transaction must take turns. If the lock is exclusive, borrowers with a `limit` share a turn.
-    loan.sharing = isShared ? undefined : limit;
-    if (loan.sharing !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
-    loan.queueAt(this.turns, wish);
+    loan.turnLimit = isShared ? undefined : limit;
+    if (loan.turnLimit !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
+    loan.queueAt(this.turns, turnOptions);
     return loan;
   }
 
-  queueAt(queue: TurnQueue, wish: TurnOptions): void {
+  queueAt(queue: TurnQueue, turnOptions: TurnOptions): void {
     if (this.queue !== undefined) this.queue.wanted -= 1;
     queue.wanted += 1;
     this.queue = queue;
-    this.wish = wish;
+    this.turnOptions = turnOptions;
   }
 
   get needsTurn(): boolean {
-    return this.wish !== undefined;
+    return this.turnOptions !== undefined;
   }
 
   async takeTurn(): Promise<void> {
-    const { queue, wish } = this;
-    if (queue === undefined || wish === undefined) return;
-    this.wish = undefined;
-    await queue.enter(this, wish, () => this.signals);
+    const { queue, turnOptions } = this;
+    if (queue === undefined || turnOptions === undefined) return;
+    this.turnOptions = undefined;
+    await queue.enter(this, turnOptions, () => this.signals);
     if (this.ending !== undefined) queue.leave(this);
   }
 
@@ -176,9 +176,9 @@ export class Hold implements TurnTaker {
   }
 
   /** Called once the call has all its locks. `holdAtLeast` keeps a key blocked after the release only if the lock was marked as used. */
-  use(): void {
+  markUsed(): void {
     this.first.isUsed = true;
-    this.ifUnused = undefined;
+    this.onUnused = undefined;
   }
 
   /**
@@ -187,7 +187,7 @@ export class Hold implements TurnTaker {
    */
   leave(): Promise<void> {
     this.isLeft = true;
-    this.ifUnused?.();
+    this.onUnused?.();
     if (this.borrowers !== undefined && this.borrowers.size > 0) return Promise.resolve();
     return this.transaction?.isEnding === true ? this.end() : (this.ending ??= this.endNow());
   }
@@ -209,7 +209,7 @@ export class Hold implements TurnTaker {
     return this.ending ?? (this.hasEnded ??= new Latch()).promise;
   }
 
-  private tellEnd(failure?: { readonly error: unknown }): void {
+  private notifyEnded(failure?: { readonly error: unknown }): void {
     this.listener?.ended(failure);
     this.hasEnded?.set();
   }
@@ -226,18 +226,18 @@ export class Hold implements TurnTaker {
       queue.wanted -= 1;
       queue.leave(this);
     }
-    if (lender !== undefined) return this.giveBack(lender);
+    if (lender !== undefined) return this.returnToLender(lender);
     return runAsStoreRequest(() => releaseLease(this.granted.lease, this.isUsed)).then(
-      () => this.tellEnd(),
-      (error: unknown) => this.tellEnd({ error }),
+      () => this.notifyEnded(),
+      (error: unknown) => this.notifyEnded({ error }),
     );
   }
 
-  private async giveBack(lender: Hold): Promise<void> {
+  private async returnToLender(lender: Hold): Promise<void> {
     lender.borrowers?.delete(this);
     // Each hold in a long chain of un-awaited calls ends its lender. Doing so in a later microtask avoids a stack overflow.
     if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
-    this.tellEnd();
+    this.notifyEnded();
   }
 }
 

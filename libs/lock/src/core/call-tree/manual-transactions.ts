@@ -29,7 +29,7 @@ import { TurnQueue } from './turn-queue.js';
 /** The state of one key that calls under a {@link ManualTransactionNode} have requested. */
 export interface SharedKey {
   /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow that call's hold. */
-  readonly asking: TurnQueue;
+  readonly requestQueue: TurnQueue;
   /** The hold that the calls share. It ends when its last borrower leaves, which is either a call or the transaction. */
   hold: Hold | undefined;
   /** Set once the transaction keeps the key until its end. Resolves when the transaction is ready for queries that rely on the lock. */
@@ -40,7 +40,7 @@ export interface SharedKey {
  * Finds the node of a manual transaction that has keys. A call that gets the transaction's query runner as an argument may not have the
  * node in its own async context.
  */
-const marksWithKeys = processGlobal('marks', () => new WeakMap<TransactionScope, ManualTransactionNode>());
+const nodesWithKeys = processGlobal('marks', () => new WeakMap<TransactionScope, ManualTransactionNode>());
 
 /** The holds that open manual transactions are keeping until their end. */
 const keptHolds = processGlobal('kept-by-hand', () => new Set<Hold>());
@@ -65,9 +65,13 @@ export class ManualTransactionNode implements TreeNode {
 
   sharedKey(strategy: LockStrategy, key: string): SharedKey {
     const ofStrategy = this.keys?.get(strategy) ?? new Map<string, SharedKey>();
-    const shared = ofStrategy.get(key) ?? { asking: new TurnQueue(), hold: undefined, keeping: undefined };
+    const shared = ofStrategy.get(key) ?? {
+      requestQueue: new TurnQueue(),
+      hold: undefined,
+      keeping: undefined,
+    };
     (this.keys ??= new Map()).set(strategy, ofStrategy.set(key, shared));
-    marksWithKeys.set(this.transaction, this);
+    nodesWithKeys.set(this.transaction, this);
     return shared;
   }
 
@@ -93,19 +97,19 @@ export class ManualTransactionNode implements TreeNode {
     if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
       return shared.keeping ?? Promise.resolve();
     transaction.keepUntilEnd(hold.lendTo(call, undefined, undefined), failsWithIt);
-    this.noteKept(hold);
+    this.recordKept(hold);
     return (shared.keeping = Promise.resolve(transaction.noteNewLock(call.label, key)));
   }
 
   /** Called when the transaction has begun to keep a hold for a call inside it. Later calls under this node must borrow that same hold. */
-  lend(hold: Hold): void {
+  shareKeptHold(hold: Hold): void {
     const shared = this.sharedKey(hold.granted.strategy, hold.granted.key);
     if (!this.isCertain && shared.keeping === undefined) return;
     Object.assign(shared, { hold, keeping: Promise.resolve() });
-    this.noteKept(hold);
+    this.recordKept(hold);
   }
 
-  private noteKept(hold: Hold): void {
+  private recordKept(hold: Hold): void {
     keptHolds.add(hold);
     this.transaction.onEnd(() => void keptHolds.delete(hold));
   }
@@ -116,7 +120,7 @@ export function isManualNode(node: TreeNode): node is ManualTransactionNode {
 }
 
 export function manualNodeOf(transaction: TransactionScope): ManualTransactionNode | undefined {
-  return marksWithKeys.get(transaction);
+  return nodesWithKeys.get(transaction);
 }
 
 export function hasKeptHolds(): boolean {
@@ -131,14 +135,14 @@ export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
  * Called when the running code begins a manual transaction. Adds the transaction's node to the async context of the rest of that code, and
  * of everything that the code starts.
  */
-export function enterManual(transaction: TransactionScope, source: object, isSure: boolean): void {
+export function enterManual(transaction: TransactionScope, source: object, isCertain: boolean): void {
   const outer = activeFrame();
-  const mark = new ManualTransactionNode(transaction, source, isSure);
-  queueMicrotask(() => (mark.isFresh = false));
+  const manualNode = new ManualTransactionNode(transaction, source, isCertain);
+  queueMicrotask(() => (manualNode.isFresh = false));
   // A synchronous loop that begins thousands of transactions would nest each node in the one before. So a new node replaces its sibling.
   const isSibling =
     outer !== undefined && isManualNode(outer.node) && outer.node.isFresh && outer.node.source === source;
-  enterFrame({ outer: isSibling ? outer.outer : outer, node: mark });
+  enterFrame({ outer: isSibling ? outer.outer : outer, node: manualNode });
 }
 
 /**
@@ -146,10 +150,14 @@ export function enterManual(transaction: TransactionScope, source: object, isSur
  * by side, as in `Promise.all`, inherit each other's nodes, but must not share keys.
  */
 export function manualNodesAround(frame: Frame | undefined): readonly ManualTransactionNode[] {
-  const marks: ManualTransactionNode[] = [];
+  const manualNodes: ManualTransactionNode[] = [];
   for (const node of nodesOf(frame)) {
-    if (isManualNode(node) && node.transaction.isOpen && !marks.some(({ source }) => source === node.source))
-      marks.push(node);
+    if (
+      isManualNode(node) &&
+      node.transaction.isOpen &&
+      !manualNodes.some(({ source }) => source === node.source)
+    )
+      manualNodes.push(node);
   }
-  return marks;
+  return manualNodes;
 }

@@ -4,20 +4,23 @@
  * send three mails.
  */
 import { processGlobal } from '../../utils/process-global.js';
-import type { Granted } from './hold.js';
+import type { GrantedLock } from './hold.js';
 
 /** For each lock that a transaction keeps: when the `holdAtLeast` of each recent call ends, by `performance.now()`. */
-const ends = processGlobal('throttles', () => new WeakMap<Granted, readonly { readonly at: number }[]>());
+const minimumHoldEnds = processGlobal(
+  'throttles',
+  () => new WeakMap<GrantedLock, readonly { readonly at: number }[]>(),
+);
 
 /** Blocks the lock for later calls in the transaction for `holdAtLeast` milliseconds. Returns a function that undoes this. */
-export function startThrottle(granted: Granted, holdAtLeast: number): () => void {
+export function startMinimumHold(granted: GrantedLock, holdAtLeast: number): () => void {
   const now = performance.now();
   const end = { at: now + holdAtLeast };
   const keep = (isKept: (each: typeof end) => boolean): (typeof end)[] =>
-    ends.get(granted)?.filter(isKept) ?? [];
-  ends.set(granted, [...keep(({ at }) => at > now), end]);
+    minimumHoldEnds.get(granted)?.filter(isKept) ?? [];
+  minimumHoldEnds.set(granted, [...keep(({ at }) => at > now), end]);
   return () =>
-    void ends.set(
+    void minimumHoldEnds.set(
       granted,
       keep((each) => each !== end),
     );
@@ -27,7 +30,7 @@ export function startThrottle(granted: Granted, holdAtLeast: number): () => void
  * Whether the `holdAtLeast` of earlier calls outlasts this call's `waitTime`, so that the call would time out if there were no transaction.
  * A call that would get the key within its `waitTime` may have the key at once.
  */
-export function isThrottled(granted: Granted, waitTime: number, limit = 1): boolean {
-  const lasting = ends.get(granted)?.filter(({ at }) => at > performance.now() + waitTime);
+export function isBlockedByMinimumHold(granted: GrantedLock, waitTime: number, limit = 1): boolean {
+  const lasting = minimumHoldEnds.get(granted)?.filter(({ at }) => at > performance.now() + waitTime);
   return lasting !== undefined && lasting.length >= limit;
 }

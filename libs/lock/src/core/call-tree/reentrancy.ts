@@ -23,7 +23,7 @@
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { processGlobal } from '../../utils/process-global.js';
 import type { CallNode, Frame, TreeNode } from './frames.js';
-import { Hold, type Granted, type HoldListener } from './hold.js';
+import { Hold, type GrantedLock, type HoldListener } from './hold.js';
 import {
   isManualNode,
   manualNodeOf,
@@ -31,7 +31,7 @@ import {
   type ManualTransactionNode,
   type SharedKey,
 } from './manual-transactions.js';
-import { isThrottled, startThrottle } from './minimum-holds.js';
+import { isBlockedByMinimumHold, startMinimumHold } from './minimum-holds.js';
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 
@@ -53,10 +53,10 @@ export interface NestedKeyRequest {
   /** The frame of the code that made the call. */
   readonly frame: Frame | undefined;
   /** Set once a transaction around the call has taken over the request, in order to keep the key. */
-  readonly askedBy?: TransactionScope;
+  readonly requestedBy?: TransactionScope;
   /** Is told whether the release failed, if a transaction keeps the lock after the call has ended. */
   readonly releaseListener: HoldListener;
-  askStore(): Promise<Granted>;
+  acquireFromStore(): Promise<GrantedLock>;
 }
 
 /** The hold of the innermost locked call around a frame that can lend the key. Undefined if no caller holds the key. */
@@ -89,137 +89,155 @@ function isLender(node: TreeNode): node is Lender {
  */
 export async function acquireNested(
   innermost: Frame | undefined,
-  wish: NestedKeyRequest,
-  owner: TreeNode = wish.call,
+  request: NestedKeyRequest,
+  owner: TreeNode = request.call,
 ): Promise<Hold> {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
-    const lender = lendableAt(frame, wish.strategy, wish.turn.key);
-    if (lender !== undefined) return lend(lender, owner, wish);
-    if (isScopeFrame(frame) && frame.isEntry && keeps(frame.transaction, wish))
-      return keep(frame, wish, owner);
+    const lender = lendableAt(frame, request.strategy, request.turn.key);
+    if (lender !== undefined) return lend(lender, owner, request);
+    if (isScopeFrame(frame) && frame.isEntry && shouldKeep(frame.transaction, request))
+      return acquireThroughTransaction(frame, request, owner);
     const { node, outer } = frame;
-    if (isManualNode(node) && shares(node, wish))
-      return share(node, wish, owner, (shared) => acquireForManualNode(shared, outer, wish, owner));
+    if (isManualNode(node) && shouldShare(node, request))
+      return acquireThroughManualNode(node, request, owner, (shared) =>
+        acquireForManualNode(shared, outer, request, owner),
+      );
   }
   // Nothing around the call has the key, so the call gets its own lease, signal and fencing token, even with `limit` or `shared`.
-  return new Hold(await wish.askStore(), owner);
+  return new Hold(await request.acquireFromStore(), owner);
 }
 
 /** Lends a hold to a nested call. The call's `holdAtLeast` applies if a transaction keeps the key, but not if a caller holds the key. */
 function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }: NestedKeyRequest): Hold {
-  if (turn.isLent) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
+  if (turn.isHeldByCaller) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
   const { granted } = lender;
-  if (isThrottled(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
+  if (isBlockedByMinimumHold(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
   const loan = lender.lendTo(owner, limit, turn);
   // The minimum hold starts at once, because a parallel call may come next. If this call can't get another of its keys, it never runs, and
   // `onUnused` cancels the minimum hold.
-  if (holdAtLeast > 0 && limit !== Infinity) loan.ifUnused = startThrottle(granted, holdAtLeast);
+  if (holdAtLeast > 0 && limit !== Infinity) loan.onUnused = startMinimumHold(granted, holdAtLeast);
   return loan;
 }
 
 /** Whether the transaction must keep the requested lock until the transaction ends. */
-function keeps(transaction: TransactionScope, wish: NestedKeyRequest): boolean {
+function shouldKeep(transaction: TransactionScope, request: NestedKeyRequest): boolean {
   if (!transaction.isOpen) return false;
-  if (keptLocks.get(transaction)?.get(wish.strategy)?.get(wish.turn.key)?.hold !== undefined) return true;
+  if (keptLocks.get(transaction)?.get(request.strategy)?.get(request.turn.key)?.hold !== undefined)
+    return true;
   // A caller holds the key, and this call is an `acquire()` or has a `limit`. It takes no exclusive turn, so there is no turn to keep.
-  if (wish.turn.isLent && (wish.call.isReleasedByCaller || wish.limit !== undefined)) return false;
-  return wish.limit === undefined || transaction.begunBy === 'lock';
+  if (request.turn.isHeldByCaller && (request.call.isReleasedByCaller || request.limit !== undefined))
+    return false;
+  return request.limit === undefined || transaction.begunBy === 'lock';
 }
 
 /** Gets a key for a call inside a transaction. The transaction acquires the key once, and lends it to each call that requests it. */
-async function keep(frame: ScopeFrame, wish: NestedKeyRequest, owner: TreeNode): Promise<Hold> {
+async function acquireThroughTransaction(
+  frame: ScopeFrame,
+  request: NestedKeyRequest,
+  owner: TreeNode,
+): Promise<Hold> {
   const { transaction } = frame;
-  const { call, turn, strategy } = wish;
-  const kept = keptLockOf(transaction, wish);
+  const { call, turn, strategy } = request;
+  const kept = keptLockOf(transaction, request);
   transaction.expectLock(call, turn.key);
-  if (!turn.isLent && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
-  if (kept.hold !== undefined) return lend(kept.hold, owner, wish);
-  const asker: TurnTaker = { sharing: undefined, users: () => [call] };
+  if (!turn.isHeldByCaller && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
+  if (kept.hold !== undefined) return lend(kept.hold, owner, request);
+  const requester: TurnTaker = { turnLimit: undefined, users: () => [call] };
   // A lock of `typeormLock()` ends when a savepoint around its call is rolled back. So calls can't share such a lock, and each call sends
   // its own request to the store.
-  const asksAlone = turn.isLent || strategy.locksInTransaction !== true;
-  if (asksAlone && !kept.asking.tryEnter(asker)) await kept.asking.enter(asker, turn, () => []);
+  const isOnlyRequester = turn.isHeldByCaller || strategy.locksInTransaction !== true;
+  if (isOnlyRequester && !kept.requestQueue.tryEnter(requester))
+    await kept.requestQueue.enter(requester, turn, () => []);
   try {
-    if (!transaction.isOpen) return await acquireNested(frame.outer, wish, owner);
-    return kept.hold === undefined ? await takeFor(frame, kept, wish, owner) : lend(kept.hold, owner, wish);
+    if (!transaction.isOpen) return await acquireNested(frame.outer, request, owner);
+    return kept.hold === undefined
+      ? await acquireAndKeep(frame, kept, request, owner)
+      : lend(kept.hold, owner, request);
   } finally {
-    kept.asking.leave(asker);
+    kept.requestQueue.leave(requester);
   }
 }
 
 /** Acquires a key that the transaction doesn't have yet, makes the transaction keep it, and lends it to `owner`. */
-async function takeFor(
+async function acquireAndKeep(
   frame: ScopeFrame,
   kept: KeptLock,
-  wish: NestedKeyRequest,
+  request: NestedKeyRequest,
   owner: TreeNode,
 ): Promise<Hold> {
   const { transaction } = frame;
-  const hold = await obtainFor(frame, wish, owner);
+  const hold = await acquireFromOuterFrames(frame, request, owner);
   const inDatabase = hold.lender === undefined ? hold.granted.lease.transaction : undefined;
   try {
     if (inDatabase === undefined) await hold.takeTurn();
-    const hadOtherHolder = !wish.turn.isLent || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
+    const hadOtherHolder =
+      !request.turn.isHeldByCaller || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
     // `noteNewLock` guards against rows that another holder has changed. A test double has no holder on another connection, and the test
     // may run all its calls in one transaction.
-    if (transaction.isOpen && hadOtherHolder && !kept.isKnown && wish.strategy.isOfTest !== true)
-      await transaction.noteNewLock(wish.turn.label, wish.turn.key);
-    kept.isKnown = true;
+    if (transaction.isOpen && hadOtherHolder && !kept.wasAcquired && request.strategy.isOfTest !== true)
+      await transaction.noteNewLock(request.turn.label, request.turn.key);
+    kept.wasAcquired = true;
   } catch (error) {
     await hold.leave();
     throw error;
   }
   // If the lock lives in the transaction, as with `typeormLock()`, the database keeps it until the end, so no hold must be kept here.
-  if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, wish.turn);
+  if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, request.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
   hold.turns = kept.turns;
-  hold.listener = wish.releaseListener;
-  transaction.keepUntilEnd(hold, !wish.ignoresLoss || transaction.begunBy === 'lock');
-  const mark =
+  hold.listener = request.releaseListener;
+  transaction.keepUntilEnd(hold, !request.ignoresLoss || transaction.begunBy === 'lock');
+  const manualNode =
     manualNodeOf(transaction) ??
-    manualNodesAround(wish.frame).find((each) => each.transaction === transaction);
+    manualNodesAround(request.frame).find((each) => each.transaction === transaction);
   // A key that was borrowed from a caller is not offered to other calls under the manual transaction, because that caller still uses it.
-  if (!wish.turn.isLent) mark?.lend(hold);
-  return lend(hold, owner, wish);
+  if (!request.turn.isHeldByCaller) manualNode?.shareKeptHold(hold);
+  return lend(hold, owner, request);
 }
 
 /**
  * Whether a call under a manual transaction must use the hold that all calls there share, because the transaction keeps the key or may keep
  * it later. Never for a lock that is itself a transaction, because such a lock has its own connection.
  */
-function shares(
-  mark: ManualTransactionNode,
-  { frame, askedBy, limit, strategy, turn }: NestedKeyRequest,
+function shouldShare(
+  manualNode: ManualTransactionNode,
+  { frame, requestedBy, limit, strategy, turn }: NestedKeyRequest,
 ): boolean {
-  if (turn.isLent || strategy.locksInTransaction === true || !manualNodesAround(frame).includes(mark))
+  if (
+    turn.isHeldByCaller ||
+    strategy.locksInTransaction === true ||
+    !manualNodesAround(frame).includes(manualNode)
+  )
     return false;
-  if (askedBy === undefined && limit === undefined) return true;
-  const isKept = mark.sharedKey(strategy, turn.key).keeping !== undefined;
-  return isKept && (askedBy === undefined || (mark.isCertain && askedBy !== mark.transaction));
+  if (requestedBy === undefined && limit === undefined) return true;
+  const isKept = manualNode.sharedKey(strategy, turn.key).keeping !== undefined;
+  return (
+    isKept && (requestedBy === undefined || (manualNode.isCertain && requestedBy !== manualNode.transaction))
+  );
 }
 
 /**
  * Lends the hold that the calls under a manual transaction share. If there is no such hold yet, `take` acquires the key, while other calls
  * for the same key wait.
  */
-async function share(
-  mark: ManualTransactionNode,
-  wish: NestedKeyRequest,
+async function acquireThroughManualNode(
+  manualNode: ManualTransactionNode,
+  request: NestedKeyRequest,
   owner: TreeNode,
   take: (shared: SharedKey) => Promise<Hold>,
 ): Promise<Hold> {
-  const { call, strategy, turn } = wish;
-  const shared = mark.sharedKey(strategy, turn.key);
-  const asker: TurnTaker = { sharing: undefined, users: () => [call] };
-  if (!shared.asking.tryEnter(asker)) await shared.asking.enter(asker, turn, () => []);
+  const { call, strategy, turn } = request;
+  const shared = manualNode.sharedKey(strategy, turn.key);
+  const requester: TurnTaker = { turnLimit: undefined, users: () => [call] };
+  if (!shared.requestQueue.tryEnter(requester)) await shared.requestQueue.enter(requester, turn, () => []);
   try {
     const { hold } = shared;
     if (hold === undefined || hold.isEnded) return await take(shared);
     if (turn.waitTime === 0 && (hold.turns?.wanted ?? 0) > 0) throw busyInTransaction(turn, 0);
-    return lend(hold, owner, wish);
+    return lend(hold, owner, request);
   } finally {
-    shared.asking.leave(asker);
+    shared.requestQueue.leave(requester);
   }
 }
 
@@ -227,15 +245,15 @@ async function share(
 async function acquireForManualNode(
   shared: SharedKey,
   outer: Frame | undefined,
-  wish: NestedKeyRequest,
+  request: NestedKeyRequest,
   owner: TreeNode,
 ): Promise<Hold> {
-  const hold = await acquireNested(outer, wish, owner);
+  const hold = await acquireNested(outer, request, owner);
   try {
     await hold.takeTurn();
-    hold.listener = wish.releaseListener;
+    hold.listener = request.releaseListener;
     Object.assign(shared, { hold, keeping: undefined });
-    return lend(hold, owner, wish);
+    return lend(hold, owner, request);
   } finally {
     void hold.leave();
   }
@@ -245,26 +263,26 @@ async function acquireForManualNode(
  * Gets a key for a transaction from the frames around that transaction, or from the store. A manual transaction shares the key with the
  * calls under its node, even if the requesting call is not under that node, such as a call that was passed the query runner.
  */
-function obtainFor(
+function acquireFromOuterFrames(
   { transaction, outer }: ScopeFrame,
-  wish: NestedKeyRequest,
+  request: NestedKeyRequest,
   owner: TreeNode,
 ): Promise<Hold> {
-  const mark = wish.turn.isLent ? undefined : manualNodeOf(transaction);
-  const take = (): Promise<Hold> => acquireNested(outer, { ...wish, askedBy: transaction }, owner);
-  return mark === undefined ? take() : share(mark, wish, owner, take);
+  const manualNode = request.turn.isHeldByCaller ? undefined : manualNodeOf(transaction);
+  const take = (): Promise<Hold> => acquireNested(outer, { ...request, requestedBy: transaction }, owner);
+  return manualNode === undefined ? take() : acquireThroughManualNode(manualNode, request, owner, take);
 }
 
 /** The state of one key that calls inside one transaction have requested. */
 interface KeptLock {
   /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow the transaction's hold. */
-  readonly asking: TurnQueue;
+  readonly requestQueue: TurnQueue;
   /** Lets the transaction's calls for this key run one at a time. */
   readonly turns: TurnQueue;
   /** Undefined until the key is granted. Stays undefined if the database itself keeps the lock, as with `typeormLock()`. */
   hold: Hold | undefined;
   /** Whether a call in this transaction has already got the key. Later calls skip `noteNewLock`. */
-  isKnown: boolean;
+  wasAcquired: boolean;
 }
 
 const keptLocks = processGlobal(
@@ -282,10 +300,10 @@ function keptLockOf(transaction: TransactionScope, { strategy, turn: { key } }: 
   const ofTransaction = keptLocks.get(transaction) ?? new Map<LockStrategy, Map<string, KeptLock>>();
   const ofStrategy = ofTransaction.get(strategy) ?? new Map<string, KeptLock>();
   const kept = ofStrategy.get(key) ?? {
-    asking: new TurnQueue(),
+    requestQueue: new TurnQueue(),
     turns: new TurnQueue(),
     hold: undefined,
-    isKnown: false,
+    wasAcquired: false,
   };
   keptLocks.set(transaction, ofTransaction.set(strategy, ofStrategy.set(key, kept)));
   return kept;

@@ -18,13 +18,13 @@ export interface TurnOptions {
    * Whether an outer locked call holds the key. The nested call then never gets a `LockBusyError`. It fails only in a deadlock, or if the
    * call before it makes no progress for 30 s, or for `waitTime` if that is longer.
    */
-  readonly isLent: boolean;
+  readonly isHeldByCaller: boolean;
   readonly signal: AbortSignal | undefined;
 }
 
 export interface TurnTaker {
   /** How many calls may have the turn at the same time, this call included. Undefined if the call needs the turn alone. */
-  readonly sharing: number | undefined;
+  readonly turnLimit: number | undefined;
   /** The calls and transactions that must end before this turn ends. */
   users(): readonly TreeNode[];
 }
@@ -39,7 +39,7 @@ export class TurnQueue {
   passedAt = 0;
 
   tryEnter(taker: TurnTaker): boolean {
-    if (!this.mutex.tryEnter(taker.sharing)) return false;
+    if (!this.mutex.tryEnter(taker.turnLimit)) return false;
     this.takers.add(taker);
     return true;
   }
@@ -50,8 +50,8 @@ export class TurnQueue {
    * @param losses - returns the signals that abort when the lock is lost. Called only if the taker has to wait.
    * @throws {LockConfigurationError} the turn will never come.
    */
-  async enter(taker: TurnTaker, wish: TurnOptions, losses: () => readonly AbortSignal[]): Promise<void> {
-    if (!this.tryEnter(taker)) await this.wait(taker, wish, losses());
+  async enter(taker: TurnTaker, options: TurnOptions, losses: () => readonly AbortSignal[]): Promise<void> {
+    if (!this.tryEnter(taker)) await this.wait(taker, options, losses());
     this.takers.add(taker);
     noteProgress(nodesOf(currentFrame()));
   }
@@ -59,10 +59,10 @@ export class TurnQueue {
   leave(taker: TurnTaker): void {
     if (!this.takers.delete(taker)) return;
     this.passedAt = performance.now();
-    this.mutex.leave(taker.sharing);
+    this.mutex.leave(taker.turnLimit);
   }
 
-  private async wait(taker: TurnTaker, wish: TurnOptions, losses: readonly AbortSignal[]): Promise<void> {
+  private async wait(taker: TurnTaker, options: TurnOptions, losses: readonly AbortSignal[]): Promise<void> {
     const startedAt = performance.now();
     const stuck = new AbortController();
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
@@ -71,15 +71,16 @@ export class TurnQueue {
       // The call that has the turn makes progress whenever it starts a query or a locked method. If it makes none, it may be awaiting the
       // very call that waits here.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
-      if (standstill > Math.max(MAX_STANDSTILL_MS, wish.waitTime)) stuck.abort(stoodStill(wish, standstill));
-      else if (standstill >= MIN_CYCLE_MS && isInCycle(wait)) stuck.abort(deadlock(wish));
+      if (standstill > Math.max(MAX_STANDSTILL_MS, options.waitTime))
+        stuck.abort(standstillError(options, standstill));
+      else if (standstill >= MIN_CYCLE_MS && isInCycle(wait)) stuck.abort(deadlockError(options));
     };
     const timer = setInterval(check, MIN_CYCLE_MS / 2);
     try {
-      const signal = AbortSignal.any([stuck.signal, ...losses, ...(wish.signal ? [wish.signal] : [])]);
-      const waitTime = wish.isLent ? Infinity : wish.waitTime;
-      if (await this.mutex.enter({ waitTime, signal, limit: taker.sharing })) return;
-      throw busyInTransaction(wish, performance.now() - startedAt);
+      const signal = AbortSignal.any([stuck.signal, ...losses, ...(options.signal ? [options.signal] : [])]);
+      const waitTime = options.isHeldByCaller ? Infinity : options.waitTime;
+      if (await this.mutex.enter({ waitTime, signal, limit: taker.turnLimit })) return;
+      throw busyInTransaction(options, performance.now() - startedAt);
     } finally {
       clearInterval(timer);
       forget();
@@ -96,7 +97,7 @@ export function busyInTransaction({ key, strategy }: TurnOptions, waited: number
   return new LockBusyError({ key, strategy, waited, holder: 'another call inside the same transaction' });
 }
 
-function deadlock({ key, strategy, label }: TurnOptions): LockConfigurationError {
+function deadlockError({ key, strategy, label }: TurnOptions): LockConfigurationError {
   return new LockConfigurationError(
     `${label} can't get its turn at "${key}": it is in a deadlock with a parallel nested call, and each waits for the ` +
       'other. Lock the keys in one call or in the same order, or await one call after the other.',
@@ -104,7 +105,7 @@ function deadlock({ key, strategy, label }: TurnOptions): LockConfigurationError
   );
 }
 
-function stoodStill({ key, strategy, label }: TurnOptions, standstill: number): LockConfigurationError {
+function standstillError({ key, strategy, label }: TurnOptions, standstill: number): LockConfigurationError {
   return new LockConfigurationError(
     `${label} can't get its turn at "${key}": the nested call that has it made no progress for ` +
       `${Math.round(standstill / 1_000)} s, and may be waiting for this one. Await one call after the other, or raise waitTime.`,

@@ -58,7 +58,7 @@ export interface EventWait {
 export interface BatchMethod {
   readonly maxItems: number;
   /** Runs the method once. Resolves to one result per item, or rejects. */
-  run(self: object, others: readonly unknown[], items: readonly unknown[]): Promise<readonly unknown[]>;
+  run(self: object, otherArgs: readonly unknown[], items: readonly unknown[]): Promise<readonly unknown[]>;
 }
 
 /** What one call of a method with `batch` contributes to a shared run. */
@@ -66,7 +66,7 @@ export interface BatchPart {
   readonly method: BatchMethod;
   readonly self: object;
   /** The arguments before the list. */
-  readonly others: readonly unknown[];
+  readonly otherArgs: readonly unknown[];
   /** The list, as it was when the call was made. */
   readonly items: readonly unknown[];
   /** Called just before the method runs with these items. */
@@ -84,5 +84,5 @@ export interface KeyRequest {
   /** Present if the call is an event handler's, and waits for this lock by the rules of `EventWaits`. */
   readonly wait?: EventWait;
   /** Present if the call prefetches its keys. The request then goes to this object instead of the strategy: see `key-prefetch.ts`. */
-  readonly ahead?: { acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> };
+  readonly prefetch?: { acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> };
 }

@@ -12,7 +12,7 @@ export interface HoldingCall extends CallNode {
   readonly args?: readonly unknown[] | undefined;
   /** When the call had acquired all its keys, by `performance.now()`. */
   readonly heldSince: number;
-  /** An error that the call throws when its work ends, even if the work has caught the error. A guard sets it when it rejects a write. */
+  /** An error that the call throws when its work ends, even if the work has caught the error. Guards set it, for example. */
   deferredError?: Error | undefined;
   /** The errors that a resource's option `notFound` has created for missing rows inside this call. They always cause a rollback. */
   notFoundErrors?: Set<unknown> | undefined;

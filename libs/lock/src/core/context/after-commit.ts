@@ -11,7 +11,7 @@ import { isScopeFrame, type Outcome } from '../call-tree/transaction-scope.js';
 import { warnIfManyWaitFor, noteWaitingFor } from './after-commit-warning.js';
 import { ambientTransactionRunner } from './ambient-contexts.js';
 import { checkWork, outsideLocks } from './outside-locks.js';
-import { afterPretendedCalls } from './unlocked-test-calls.js';
+import { afterUnlockedCalls } from './unlocked-test-calls.js';
 
 /**
  * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
@@ -27,7 +27,7 @@ import { afterPretendedCalls } from './unlocked-test-calls.js';
  */
 export function afterCommit(work: () => unknown): void {
   checkWork('afterCommit', work);
-  afterPretendedCalls(() => {
+  afterUnlockedCalls(() => {
     const waiting = ambientTransactionRunner()?.(() => runAfterCommit(work)) ?? runAfterCommit(work);
     void waiting.catch((error: unknown) =>
       logFailure(new Logger('DistributedLock'), 'The work of afterCommit() failed.', error),
@@ -104,7 +104,7 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const doubt = outcomes.find((outcome) => typeof outcome === 'object')?.doubt;
       if (doubt !== undefined) return warnOfDrop(holder?.label ?? 'A transaction', doubt);
     }
-    if (delays.length > 0 && (await Promise.all(delays)).includes('undone')) warnOfUnsureRollback();
+    if (delays.length > 0 && (await Promise.all(delays)).includes('undone')) warnOfUncertainRollback();
     await followUp.run(() => outsideLocks(async () => await work()));
   } finally {
     followUp.end();
@@ -139,7 +139,7 @@ function warnOfDrop(label: string, doubt: string): void {
 
 let hasWarnedOfRollback = false;
 
-function warnOfUnsureRollback(): void {
+function warnOfUncertainRollback(): void {
   if (hasWarnedOfRollback) return;
   hasWarnedOfRollback = true;
   new Logger('DistributedLock').warn(

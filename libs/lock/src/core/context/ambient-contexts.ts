@@ -32,18 +32,18 @@ export interface AmbientContext {
  * All registered contexts of the process. They are kept apart from the frames, because another library's context may still return a
  * transaction that has ended.
  */
-export const contexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
+export const ambientContexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /** The contexts that implement `place`. They have their own set, because every locked call iterates over them. */
-const placing = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
+const contextsWithPlace = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /**
  * Registers a context, so that {@link outsideLocks} and {@link afterCommit} leave it. The caller must keep a reference to the context,
  * because the registry holds it weakly.
  */
 export function addContext<Context extends AmbientContext>(context: Context): Context {
-  contexts.add(new WeakRef(context));
-  if (context.place !== undefined) placing.add(new WeakRef(context));
+  ambientContexts.add(new WeakRef(context));
+  if (context.place !== undefined) contextsWithPlace.add(new WeakRef(context));
   return context;
 }
 
@@ -55,11 +55,11 @@ export function ambientTransactionRunner(
   args: readonly unknown[] = [],
   call?: PlacedCall,
 ): Placement | undefined {
-  if (placing.size === 0) return undefined;
+  if (contextsWithPlace.size === 0) return undefined;
   let all: Placement | undefined;
-  for (const reference of placing) {
+  for (const reference of contextsWithPlace) {
     const context = reference.deref();
-    if (context === undefined) placing.delete(reference);
+    if (context === undefined) contextsWithPlace.delete(reference);
     const [outer, own] = [all, context?.place?.(args, call)];
     if (own !== undefined) all = outer === undefined ? own : (work) => outer(() => own(work));
   }

@@ -38,10 +38,10 @@ export function assertLocked(key?: string): void {
   // A nested call may have ended, while its caller holds the same key.
   const call = calls.find(({ isHolding, isLost }) => isHolding || isLost);
   if (call !== undefined) return call.assertHeld();
-  if (!isPretended(key)) throw notLocked(key, calls.length > 0 || (key === undefined && nodes.length > 0));
+  if (!isSimulated(key)) throw notLocked(key, calls.length > 0 || (key === undefined && nodes.length > 0));
 }
 
-function isPretended(key: string | undefined): boolean {
+function isSimulated(key: string | undefined): boolean {
   const all = simulatedLocks();
   if (key === undefined) return all[0]?.isOver() === false;
   return all.some((locks) => !locks.isOver() && hasKey(locks.keys(), key));

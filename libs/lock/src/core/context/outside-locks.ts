@@ -3,8 +3,8 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { currentFrame, runAt, senders } from '../call-tree/frames.js';
-import { outsidePretendedLocks } from './unlocked-test-calls.js';
-import { contexts } from './ambient-contexts.js';
+import { outsideSimulatedLocks } from './unlocked-test-calls.js';
+import { ambientContexts } from './ambient-contexts.js';
 
 /**
  * Runs work with no lease and no transaction. Its queries use their own connections, and its locked calls wait like those of
@@ -36,10 +36,10 @@ export function leftLocksAt(): number {
 
 function leave<T>(work: () => T): T {
   const from = currentFrame();
-  let outside = (): T => outsidePretendedLocks(work);
-  for (const reference of contexts) {
+  let outside = (): T => outsideSimulatedLocks(work);
+  for (const reference of ambientContexts) {
     const [context, inner] = [reference.deref(), outside];
-    if (context === undefined) contexts.delete(reference);
+    if (context === undefined) ambientContexts.delete(reference);
     else outside = () => context.leave(inner, from);
   }
   return runAt(undefined, senders.getStore() ? () => senders.run(undefined, outside) : outside);

@@ -7,31 +7,31 @@ import { keepsWrites, type LockOptions } from '../../contracts/options/lock-opti
 import { processGlobal } from '../../utils/process-global.js';
 
 /** The locks that a method would hold if the test had not switched locking off. */
-export interface PretendedLocks {
+export interface SimulatedLocks {
   keys(): readonly string[];
   isOver(): boolean;
   /** Absent for a method with `@Leader`, because `afterCommit()` doesn't wait for the end of a leadership. */
-  readonly call?: PretendedCall;
+  readonly call?: UnlockedCall;
 }
 
-interface PretendedCall {
+interface UnlockedCall {
   readonly isTransactional: boolean;
   state: 'running' | 'succeeded' | 'failed';
   readonly atEnd: (() => void)[];
 }
 
-const storage = processGlobal('pretended-locks', () => new AsyncLocalStorage<readonly PretendedLocks[]>());
+const storage = processGlobal('pretended-locks', () => new AsyncLocalStorage<readonly SimulatedLocks[]>());
 
 /** The simulated locks around the running code, the innermost first. */
-export function simulatedLocks(): readonly PretendedLocks[] {
+export function simulatedLocks(): readonly SimulatedLocks[] {
   return storage.getStore() ?? [];
 }
 
-export function pretendLocks<T>(locks: PretendedLocks, work: () => T): T {
+export function runWithSimulatedLocks<T>(locks: SimulatedLocks, work: () => T): T {
   return storage.run([locks, ...simulatedLocks().filter((outer) => !outer.isOver())], work);
 }
 
-export function outsidePretendedLocks<T>(work: () => T): T {
+export function outsideSimulatedLocks<T>(work: () => T): T {
   return simulatedLocks().length === 0 ? work() : storage.run([], work);
 }
 
@@ -44,9 +44,12 @@ export async function runUnlockedCall<T>(
   options: LockOptions,
   method: () => Promise<T> | T,
 ): Promise<T> {
-  const call: PretendedCall = { isTransactional: Boolean(options.transaction), state: 'running', atEnd: [] };
+  const call: UnlockedCall = { isTransactional: Boolean(options.transaction), state: 'running', atEnd: [] };
   try {
-    const result = await pretendLocks({ keys, isOver: () => call.state !== 'running', call }, method);
+    const result = await runWithSimulatedLocks(
+      { keys, isOver: () => call.state !== 'running', call },
+      method,
+    );
     call.state = 'succeeded';
     return result;
   } catch (error) {
@@ -61,11 +64,11 @@ export async function runUnlockedCall<T>(
  * Runs work once the unlocked test calls around the running code have succeeded. As with real locks, the work of a transactional call runs
  * even if a call around that one fails later.
  */
-export function afterPretendedCalls(work: () => void): void {
+export function afterUnlockedCalls(work: () => void): void {
   const calls = simulatedLocks().flatMap(({ call }) => call ?? []);
   const running = calls.find(({ state }) => state === 'running');
   if (running !== undefined)
-    return void running.atEnd.push(AsyncResource.bind(() => afterPretendedCalls(work)));
+    return void running.atEnd.push(AsyncResource.bind(() => afterUnlockedCalls(work)));
   const committing = calls.findLastIndex(({ isTransactional }) => isTransactional);
   const deciding = committing < 0 ? calls : calls.slice(0, committing + 1);
   if (deciding.every(({ state }) => state === 'succeeded')) work();

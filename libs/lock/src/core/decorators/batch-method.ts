@@ -91,14 +91,14 @@ function mayTakeList({ target, propertyKey, method }: Declared): boolean {
  *
  * @throws {LockConfigurationError} the last argument is no list.
  */
-export function partOf(
+export function batchPartOf(
   method: BatchMethod,
   self: object,
   args: readonly unknown[],
   label: string,
 ): BatchPart {
   const list = args.at(-1);
-  if (Array.isArray(list)) return { method, self, others: args.slice(0, -1), items: Array.from(list) };
+  if (Array.isArray(list)) return { method, self, otherArgs: args.slice(0, -1), items: Array.from(list) };
   throw new LockConfigurationError(
     `${label} has batch, so its last argument must be an array, got ${typeOf(list)}. Pass one item as [item], and the list last.`,
   );

@@ -12,9 +12,9 @@ import type { Settings } from '../../contracts/options/settings.js';
 import { limitsWait } from '../features/events/event-waits.js';
 import type { EventSource } from '../call/call-spec.js';
 import { FixedKeys } from '../features/jobs/static-job-keys.js';
-import { watched } from '../features/jobs/job-call-observer.js';
-import { batchKeepsNoWrites, batchMethodOf, partOf, withoutBatch } from './batch-method.js';
-import { eventTestOf, handleEvent } from '../features/events/event-handlers.js';
+import { runWatched } from '../features/jobs/job-call-observer.js';
+import { batchKeepsNoWrites, batchMethodOf, batchPartOf, withoutBatch } from './batch-method.js';
+import { eventSourceDetectorOf, handleEvent } from '../features/events/event-handlers.js';
 import { hostOf } from './lock-host.js';
 import { addLockedMethod } from './locked-method-registry.js';
 import type {
@@ -33,7 +33,7 @@ import {
   copyFunctionMetadata,
   labelOf,
   lockableMethod,
-  promised,
+  requirePromise,
   replaceMethod,
   type Method,
 } from './method-wrapping.js';
@@ -119,7 +119,7 @@ export function lockDecorator(
     const method = lockableMethod(target, descriptor, label);
     const options = readLockOptions<MethodLockOptions>(withoutBatch(settings), label, listed);
     const batchMethod = batchMethodOf(settings.batch, { target, propertyKey, method, label }, (self, args) =>
-      promised(method.apply(self, args), label),
+      requirePromise(method.apply(self, args), label),
     );
     if (batchMethod !== undefined && options.noRollbackFor?.length) throw batchKeepsNoWrites(label);
     const methodKey = compileKey(key, {
@@ -129,7 +129,7 @@ export function lockDecorator(
       },
     });
     const optionsOf = callOptions(options);
-    const sourceOf = eventTestOf(propertyKey);
+    const sourceOf = eventSourceDetectorOf(propertyKey);
     const mayBeProcessor = propertyKey === 'process' && !limitsWait(options);
     const fixedKeys = options.whenBusy === 'skip' ? new FixedKeys() : undefined;
 
@@ -142,7 +142,7 @@ export function lockDecorator(
     ): Promise<unknown> => {
       try {
         const host = hostOf(self, label);
-        const batch = batchMethod && partOf(batchMethod, self as object, args, label);
+        const batch = batchMethod && batchPartOf(batchMethod, self as object, args, label);
         if (batch !== undefined) args[args.length - 1] = batch.items;
         const keys = methodKey.resolve(self as object, args, options.normalize ?? host.normalize);
         const call = {
@@ -159,11 +159,11 @@ export function lockDecorator(
         const work = (): Promise<unknown> => {
           onBegin?.();
           return batch === undefined
-            ? promised(method.apply(self, args), label)
-            : batch.method.run(batch.self, batch.others, batch.items);
+            ? requirePromise(method.apply(self, args), label)
+            : batch.method.run(batch.self, batch.otherArgs, batch.items);
         };
         if (options.whenBusy !== 'skip') return host.run(call, work);
-        return watched(call, work, (watchedCall, body) => host.run(watchedCall, body));
+        return runWatched(call, work, (watchedCall, body) => host.run(watchedCall, body));
       } catch (error) {
         return Promise.reject(error);
       }

@@ -75,7 +75,7 @@ export function ExclusiveJob<Key extends LockKey>(
       lock: lockedMethodsOf(target.constructor).at(-1) as LockedMethod,
       key: compileKey(key, place),
       ticks,
-      catchUp: isUnset(catchUp) ? undefined : windowOf(label, catchUp, ticks, options.whenUnavailable),
+      catchUp: isUnset(catchUp) ? undefined : catchUpWindowOf(label, catchUp, ticks, options.whenUnavailable),
       writtenCatchUp: catchUp,
     };
     Reflect.defineMetadata(JOB, job, target, propertyKey);
@@ -129,7 +129,7 @@ function ticksOf(
 /** The largest `catchUp`, 24 days. The claim of a tick can't last much longer than that. */
 const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;
 
-function windowOf(
+function catchUpWindowOf(
   label: string,
   catchUp: unknown,
   ticks: DeclaredJob['ticks'],

@@ -8,7 +8,7 @@ import {
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/options/settings.js';
 import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
-import { pretendLocks } from '../context/unlocked-test-calls.js';
+import { runWithSimulatedLocks } from '../context/unlocked-test-calls.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../service/leader-election.js';
 import type { Lease } from '../call/lease.js';
 import type { LeadOptions } from '../service/lock.service.js';
@@ -106,7 +106,7 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
       if (signal instanceof AbortSignal) {
         if (!isUnlocked(this)) return method.apply(this, args);
         const keys = (): readonly string[] => methodKey.resolve(this as object, []);
-        return pretendLocks({ keys, isOver: () => signal.aborted }, () => method.apply(this, args));
+        return runWithSimulatedLocks({ keys, isOver: () => signal.aborted }, () => method.apply(this, args));
       }
       throw new LockConfigurationError(
         `${label} was called without a signal. @Leader calls it in the leading process, and keeps no other caller out. ` +

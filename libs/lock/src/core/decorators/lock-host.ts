@@ -10,7 +10,7 @@ import { unbound } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
 
 /** The longest time that a locked call made during startup waits for `LockModule` to be ready. */
-const MAX_START_WAIT = 30_000;
+const MAX_STARTUP_WAIT_MS = 30_000;
 
 /** This property is `true` on a real `LockHost`, which tells it from a test's automatic mock, whose properties are all functions. */
 export const IS_HOST = Symbol.for('nestjs-distributed-lock:is-host');
@@ -46,7 +46,7 @@ export class LockHost {
   }
 
   private async runOnceBound<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
-    const limit = Math.min(call.options.waitTime ?? LOCK_DEFAULTS.waitTime, MAX_START_WAIT);
+    const limit = Math.min(call.options.waitTime ?? LOCK_DEFAULTS.waitTime, MAX_STARTUP_WAIT_MS);
     await new Promise<void>((resolve) => {
       const wake = (): void => {
         clearTimeout(timer);

@@ -342,7 +342,7 @@ function valueOf(
     parent = value;
     if (value === null || value === undefined) break;
     value = (value as Record<string, unknown>)[property];
-    if (value === undefined) spelling = otherSpelling(parent, property);
+    if (value === undefined) spelling = adviceOnSpelling(parent, property);
   }
   // In `<order.customer.id>`, `customer` may be an ObjectId, whose `id` is its bytes, or a populated Mongoose document, whose `id` is the
   // hex text. Both must give the same lock.
@@ -354,7 +354,7 @@ function valueOf(
       : 'so all such calls would share one lock';
   throw new LockKeyError(
     `<${placeholder.text}> in the key '${source}' of ${owner.label} is ${describe(value)}, ${reason}. ` +
-      (otherId(placeholder, value, parent) ?? spelling ?? nextStep(placeholder, value, owner)),
+      (adviceOnId(placeholder, value, parent) ?? spelling ?? adviceOnValue(placeholder, value, owner)),
   );
 }
 
@@ -385,7 +385,7 @@ function describe(value: unknown): string {
 const ID_NAMES = ['_id', 'id'];
 
 /** Suggests a placeholder that would work for this call: `<order.id>` for an entity in `<order>`, or `_id` where `id` is missing. */
-function otherId({ text, from, path }: Placeholder, value: unknown, parent: unknown): string | undefined {
+function adviceOnId({ text, from, path }: Placeholder, value: unknown, parent: unknown): string | undefined {
   const idOf = (object: unknown, name: string): string | undefined => {
     if (typeof object !== 'object' || object === null) return undefined;
     const id = ID_NAMES.find((each) => segmentOf((object as Record<string, unknown>)[each]) !== undefined);
@@ -405,7 +405,7 @@ function otherId({ text, from, path }: Placeholder, value: unknown, parent: unkn
  * Suggests `productId` or `product_id` if the template's `productID` is missing. The advice names only another spelling of the template's
  * own word, because the property names of a row or a request can be personal data. No getter runs.
  */
-function otherSpelling(object: unknown, wanted: string): string | undefined {
+function adviceOnSpelling(object: unknown, wanted: string): string | undefined {
   if (typeof object !== 'object' || object === null) return undefined;
   if (types.isProxy(object) || ArrayBuffer.isView(object) || wanted in object) return undefined;
   const plain = (name: string): string => name.replace(/[_-]/g, '').toLowerCase();
@@ -413,11 +413,11 @@ function otherSpelling(object: unknown, wanted: string): string | undefined {
     (name) => name.length <= 2 * wanted.length && plain(name) === plain(wanted),
   );
   return other === undefined
-    ? otherSpelling(Object.getPrototypeOf(object), wanted)
+    ? adviceOnSpelling(Object.getPrototypeOf(object), wanted)
     : `The object has no ${wanted}, but it has ${other}. Use the same spelling in the key and the object.`;
 }
 
-function nextStep({ from, text }: Placeholder, value: unknown, { parameters }: TemplateOwner): string {
+function adviceOnValue({ from, text }: Placeholder, value: unknown, { parameters }: TemplateOwner): string {
   const isObject = typeof value === 'object' && value !== null;
   // The advice for `<this.…>` can't be a key function, because a key function gets only the arguments, and not the instance.
   if (from === 'this' && value === undefined) return 'Set the property before the call.';

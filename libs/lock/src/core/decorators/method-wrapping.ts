@@ -58,7 +58,7 @@ export function lockableMethod(
   return method as Method;
 }
 
-export function promised(result: unknown, label: string): Promise<unknown> {
+export function requirePromise(result: unknown, label: string): Promise<unknown> {
   if (typeof (result as PromiseLike<unknown> | null | undefined)?.then === 'function')
     return result as Promise<unknown>;
   // An Observable or a generator gets a more specific error than the one below.
@@ -69,7 +69,7 @@ export function promised(result: unknown, label: string): Promise<unknown> {
 }
 
 /** These properties belong to each function itself, so they are not copied to the wrapper. */
-const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller']);
+const UNCOPIED_PROPERTIES = new Set<string | symbol>(['prototype', 'arguments', 'caller']);
 
 /**
  * Copies a method's name, length, own properties and Reflect metadata to its wrapper, so that Nest finds what `@Get`, `@Cron`, `@OnEvent`
@@ -79,7 +79,7 @@ const OWN_TO_EACH = new Set<string | symbol>(['prototype', 'arguments', 'caller'
 export function copyFunctionMetadata(from: object, to: object): void {
   for (const key of Reflect.ownKeys(from)) {
     const descriptor = Reflect.getOwnPropertyDescriptor(from, key);
-    if (descriptor !== undefined && !OWN_TO_EACH.has(key)) Object.defineProperty(to, key, descriptor);
+    if (descriptor !== undefined && !UNCOPIED_PROPERTIES.has(key)) Object.defineProperty(to, key, descriptor);
   }
   for (const key of Reflect.getMetadataKeys(from) as unknown[]) {
     Reflect.defineMetadata(key, Reflect.getMetadata(key, from), to);

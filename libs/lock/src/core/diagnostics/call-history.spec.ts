@@ -5,7 +5,7 @@ import { CallHistory, ContendedKey, Durations, usualDuration } from './call-hist
 import { LockTracker } from './lock-tracker.js';
 import type { KeyRequest } from '../call/call-spec.js';
 
-function facts(key: string, template?: string): KeyRequest {
+function keyRequest(key: string, template?: string): KeyRequest {
   return {
     call: { keys: [key], label: 'Shop.sell', options: {} },
     event: { key, template, strategy: 'default', label: 'Shop.sell' },
@@ -31,7 +31,7 @@ describe('the history of calls', () => {
     const calls = new LockTracker();
     const busy = new LockBusyError({ key: '', waited: 0 });
     for (let number = 0; number < 1_000_000; number += 1) {
-      const call = calls.began(facts(`key-${number}`));
+      const call = calls.began(keyRequest(`key-${number}`));
       if (number % 50 === 0) {
         calls.refused(call, busy);
       } else {
@@ -48,15 +48,15 @@ describe('the history of calls', () => {
     ['tenants', (number: number) => `tenant${number}:cart`],
   ])('has room for a job after hundreds of %s', (_what, keyOf) => {
     const calls = new LockTracker();
-    for (let number = 0; number < 300; number += 1) calls.began(facts(keyOf(number)));
-    calls.began(facts('settle', 'settle'));
+    for (let number = 0; number < 300; number += 1) calls.began(keyRequest(keyOf(number)));
+    calls.began(keyRequest('settle', 'settle'));
     expect(calls.historyOf('default').templates.has('settle')).toBe(true);
   });
 
   it('counts the wait of a refused call only since another call was served', () => {
-    const key = new ContendedKey(facts('stock').event);
+    const key = new ContendedKey(keyRequest('stock').event);
     key.served(40_000);
-    key.missed(0, 0, 41_000);
+    key.extendRefusals(0, 0, 41_000);
     expect(key.refusedFor(41_000)).toBe(1_000);
   });
 
@@ -87,7 +87,7 @@ describe('the history of calls', () => {
       const calls = new LockTracker();
       const now = performance.now();
       jest.advanceTimersByTime(10_000 - (now % 10_000));
-      const waiting = calls.began(facts('stock:1', 'stock:<id>'));
+      const waiting = calls.began(keyRequest('stock:1', 'stock:<id>'));
       jest.advanceTimersByTime(25_000);
       calls.taken(waiting, LEASE);
       const { waited } =
@@ -100,7 +100,7 @@ describe('the history of calls', () => {
 });
 
 function taken(calls: LockTracker, key: string): ReturnType<LockTracker['began']> {
-  const call = calls.began(facts(key, 'stock:<id>'));
+  const call = calls.began(keyRequest(key, 'stock:<id>'));
   calls.taken(call, LEASE);
   return call;
 }

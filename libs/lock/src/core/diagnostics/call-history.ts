@@ -35,7 +35,7 @@ const MAX_CONTENDED = 200;
 /** The maximum number of older contended keys that are kept because their holders may be stuck. Each takes about 3 KB. */
 const MAX_STILL_REFUSED = 1_000;
 /** A call that waits longer than this for its lock counts as contention. */
-const CONTENDED_WAIT = 10;
+const CONTENDED_WAIT_MS = 10;
 const MAX_TURNED_AWAY = 64;
 const MAX_LOSSES = 32;
 const MAX_FAILED_RUNS = 64;
@@ -76,7 +76,7 @@ interface TimedCall {
 }
 
 /** The data that a {@link TemplateHistory} copies from the first call with its template. */
-interface TemplateFacts {
+interface TemplateInfo {
   readonly event: LockEvent;
   readonly request: Pick<LockRequest, 'limit'>;
   readonly call: Pick<KeyRequest['call'], 'options'>;
@@ -104,15 +104,15 @@ export class CallHistory {
   private readonly counted = new WeakSet<Error>();
   private singleKeys = 0;
 
-  templateHistoryOf(facts: TemplateFacts): TemplateHistory {
+  templateHistoryOf(info: TemplateInfo): TemplateHistory {
     const { templates } = this;
-    const name = templateOf(facts.event);
+    const name = templateOf(info.event);
     const known = templates.get(name);
     if (known !== undefined) return known;
     const isOther =
-      facts.event.template === undefined &&
+      info.event.template === undefined &&
       (templates.size >= MAX_TEMPLATES || (!name.includes(':') && (this.singleKeys += 1) > MAX_SINGLE_KEYS));
-    return templates.getOrInsertComputed(isOther ? OTHER_KEYS : name, () => new TemplateHistory(facts));
+    return templates.getOrInsertComputed(isOther ? OTHER_KEYS : name, () => new TemplateHistory(info));
   }
 
   taken(call: TimedCall): void {
@@ -120,7 +120,7 @@ export class CallHistory {
     template.holding += 1;
     template.took(startedAt, takenAt);
     template.waits.add(takenAt - startedAt);
-    if (takenAt - startedAt > CONTENDED_WAIT) this.contended.of(call).took(startedAt, takenAt);
+    if (takenAt - startedAt > CONTENDED_WAIT_MS) this.contended.of(call).took(startedAt, takenAt);
     this.failures = 0;
     this.outage = undefined;
   }
@@ -158,7 +158,7 @@ export class CallHistory {
     // Being rejected is no sign of trouble for a job, because another server may win each run. For other calls, the time of their own
     // `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
     if (call.facts.call.options.whenBusy !== 'skip')
-      contended.missed(call.startedAt, call.facts.request.holdAtLeast, now);
+      contended.extendRefusals(call.startedAt, call.facts.request.holdAtLeast, now);
   }
 
   failed(call: TimedCall, error: LockUnavailableError): void {
@@ -219,12 +219,12 @@ export class Activity {
   private step = Math.floor(performance.now() / STEP);
 
   took(startedAt: number, now: number): void {
-    increase(this.takenIn, this.goTo(now), 1);
+    increase(this.takenIn, this.advanceTo(now), 1);
     this.waited(startedAt, now);
   }
 
   refused(startedAt: number, now: number): void {
-    increase(this.refusedIn, this.goTo(now), 1);
+    increase(this.refusedIn, this.advanceTo(now), 1);
     this.waited(startedAt, now);
   }
 
@@ -239,7 +239,7 @@ export class Activity {
    * waiting at the same time.
    */
   steps(now: number): Readonly<Record<'taken' | 'waited' | 'turnedAway', readonly number[]>> {
-    const first = (this.goTo(now) + 1) % STEPS;
+    const first = (this.advanceTo(now) + 1) % STEPS;
     const inOrder = (steps: readonly number[]): number[] =>
       steps.some((value) => value > 0) ? [...steps.slice(first), ...steps.slice(0, first)] : [];
     return {
@@ -250,7 +250,7 @@ export class Activity {
   }
 
   private waited(from: number, to: number): void {
-    if (to - from <= CONTENDED_WAIT) return;
+    if (to - from <= CONTENDED_WAIT_MS) return;
     const oldest = (this.step - STEPS + 1) * STEP;
     for (let at = Math.max(from, oldest); at < to;) {
       const end = Math.min(to, (Math.floor(at / STEP) + 1) * STEP);
@@ -260,7 +260,7 @@ export class Activity {
   }
 
   /** Returns the index of the current step. The steps that have passed since the last update had no calls, so they are reset to 0. */
-  private goTo(now: number): number {
+  private advanceTo(now: number): number {
     const step = Math.floor(now / STEP);
     for (let past = Math.max(this.step + 1, step - STEPS + 1); past <= step; past += 1) {
       const place = past % STEPS;
@@ -290,7 +290,7 @@ export class TemplateHistory extends Activity {
   readonly isLed: boolean;
   readonly label: string;
 
-  constructor({ event, request, call }: TemplateFacts) {
+  constructor({ event, request, call }: TemplateInfo) {
     super();
     this.limit = limitOf(request);
     this.isJob = call.options.whenBusy === 'skip';
@@ -344,7 +344,7 @@ export class ContendedKey extends Activity {
    *
    * @param excused - milliseconds at the beginning of a new period that don't count
    */
-  missed(startedAt: number, excused: number, now: number): void {
+  extendRefusals(startedAt: number, excused: number, now: number): void {
     if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT) this.refusals.to = now;
     else this.refusals = { from: Math.max(startedAt, this.servedAt) + excused, to: now };
   }

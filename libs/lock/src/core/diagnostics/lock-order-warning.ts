@@ -94,7 +94,7 @@ export class LockOrderCheck {
     const pair = pairOf(outer, inner);
     const other = this.seen.get(pairOf(inner, outer));
     if (!this.seen.has(pair) && other === undefined && this.seen.size >= MAX_PAIRS) return;
-    const order = withUse(this.seen.get(pair), use, here);
+    const order = withUse(this.seen.get(pair), use, labelWithStack);
     this.seen.set(pair, order);
     if (other === undefined || isCovered(order, other, frame) || !this.isFirstWarning(outer, inner)) return;
     this.logger.warn(
@@ -119,7 +119,7 @@ export class LockOrderCheck {
     this.logger.warn(
       `Two keys of "${one}"${one === two ? '' : ` and "${two}"`} are locked in opposite orders, so two calls can deadlock until they time ` +
         'out. Lock all keys in the outer call, as an array.\n' +
-        `One order: ${other.label}\nThe other: ${here(use.label)}`,
+        `One order: ${other.label}\nThe other: ${labelWithStack(use.label)}`,
     );
   }
 
@@ -184,16 +184,16 @@ const MAX_KEY_PAIRS = 5_000;
 const MAX_COMPARED = 16;
 
 /** The number of stack frames to capture. The application's code must be among them, although the library adds a dozen frames per lock. */
-const FRAMES = 60;
+const MAX_STACK_FRAMES = 60;
 
 /** Extracts the library's folder from a stack trace line of this file, both in the repository and in the published package. */
 const OWN_FOLDER =
   /[^\s()]*[/\\](?=core[/\\]diagnostics[/\\]lock-order-warning\.[jt]s|(?:esm|cjs)[/\\]parts[/\\])/;
 
 /** Returns the label, followed by the current stack trace without the library's own lines. */
-function here(label: string): string {
+function labelWithStack(label: string): string {
   const limit = Error.stackTraceLimit;
-  Error.stackTraceLimit = FRAMES;
+  Error.stackTraceLimit = MAX_STACK_FRAMES;
   const [, ours = '', ...frames] = (new Error(label).stack ?? '').split('\n');
   Error.stackTraceLimit = limit;
   // If the application is bundled into one file, the library has no folder of its own, so all lines are shown.

@@ -15,29 +15,29 @@ interface KeyWait {
 export class LockReporter implements HoldListener {
   readonly event: LockEvent;
   private hold: Hold | undefined;
-  private isLossTold = false;
+  private isLossReported = false;
   private stopListening: (() => void) | undefined;
 
   constructor(
     private readonly events: LockEvents,
     private readonly calls: LockTracker,
-    readonly running: TrackedLock,
+    readonly tracked: TrackedLock,
     key: CallKey,
   ) {
-    this.event = typedEventOf(running, key);
+    this.event = typedEventOf(tracked, key);
     events.emit('waiting', this.event);
   }
 
   taken(hold: Hold): void {
-    const { running, events } = this;
+    const { tracked, events } = this;
     const { lease } = hold.granted;
-    this.hold = running.hold = hold;
+    this.hold = tracked.hold = hold;
     hold.listener = this;
-    this.calls.taken(running, lease);
+    this.calls.taken(tracked, lease);
     if (!events.hears('acquired')) return;
     events.emit('acquired', {
       ...this.event,
-      waited: running.takenAt - running.startedAt,
+      waited: tracked.takenAt - tracked.startedAt,
       token: lease.token,
     });
   }
@@ -49,9 +49,9 @@ export class LockReporter implements HoldListener {
    */
   refused(error: unknown, runsWithout: boolean, later?: KeyWait): void {
     const { events } = this;
-    const running = later?.running ?? this.running;
+    const running = later?.running ?? this.tracked;
     const event = later === undefined ? this.event : typedEventOf(running, later.key);
-    if (later !== undefined) this.calls.pause(this.running);
+    if (later !== undefined) this.calls.pause(this.tracked);
     this.calls.refused(running, error);
     if (error instanceof LockBusyError) {
       replaceAdvice(error, adviceOnBusy(error, running, this.calls.acquired));
@@ -68,9 +68,9 @@ export class LockReporter implements HoldListener {
    * loss is reported at the release.
    */
   listen(): void {
-    this.running.work = this.hold?.owner;
-    if (this.hold === undefined || !isLossHeard(this.events, this.hold)) return;
-    const tell = (): void => this.tellLoss();
+    this.tracked.work = this.hold?.owner;
+    if (this.hold === undefined || !hasLossListener(this.events, this.hold)) return;
+    const tell = (): void => this.reportLoss();
     const { signals } = this.hold;
     tell(); // the lock may have been lost already, while the call waited for its next key
     for (const signal of signals) signal.addEventListener('abort', tell);
@@ -78,22 +78,22 @@ export class LockReporter implements HoldListener {
   }
 
   ended(failure?: { readonly error: unknown }): void {
-    const { event, events, running } = this;
+    const { event, events, tracked } = this;
     const isLost = this.hold?.isLost === true;
     if (failure !== undefined) events.emit('releaseFailed', { ...event, ...failure });
     this.stopListening?.();
-    this.calls.ended(running, isLost);
-    if (isLost) this.tellLoss();
-    if (this.isLossTold || failure !== undefined || !events.hears('released')) return;
-    events.emit('released', { ...event, held: performance.now() - running.takenAt });
+    this.calls.ended(tracked, isLost);
+    if (isLost) this.reportLoss();
+    if (this.isLossReported || failure !== undefined || !events.hears('released')) return;
+    events.emit('released', { ...event, held: performance.now() - tracked.takenAt });
   }
 
-  private tellLoss(): void {
+  private reportLoss(): void {
     const lost = this.hold?.signals.find(({ aborted }) => aborted);
     if (lost === undefined) return;
     this.hold?.granted.lease.noteLoss?.();
-    if (this.isLossTold) return;
-    this.isLossTold = true;
+    if (this.isLossReported) return;
+    this.isLossReported = true;
     this.events.emit('lost', { ...this.event, error: lost.reason });
   }
 }
@@ -104,6 +104,6 @@ function typedEventOf({ facts }: TrackedLock, { key, typed }: CallKey): LockEven
 }
 
 /** Whether anything wants to be told at once when the lock is lost. If nothing does, the lock's abort signals need not be created. */
-export function isLossHeard(events: LockEvents, { granted }: Hold): boolean {
+export function hasLossListener(events: LockEvents, { granted }: Hold): boolean {
   return granted.lease.noteLoss !== undefined || events.hears('lost');
 }

@@ -162,9 +162,9 @@ export class LockTracker {
     return this.histories.getOrInsertComputed(strategy, () => new CallHistory());
   }
 
-  began(facts: KeyRequest, frame?: Frame): TrackedLock {
-    const history = this.historyOf(facts.event.strategy);
-    const call = new TrackedLock(facts, history, history.templateHistoryOf(facts), frame);
+  began(keyRequest: KeyRequest, frame?: Frame): TrackedLock {
+    const history = this.historyOf(keyRequest.event.strategy);
+    const call = new TrackedLock(keyRequest, history, history.templateHistoryOf(keyRequest), frame);
     this.waiting.add(call);
     return call;
   }

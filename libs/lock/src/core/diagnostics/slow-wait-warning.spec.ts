@@ -2,7 +2,7 @@ import { Logger } from '@nestjs/common';
 import { eventOf } from '../../contracts/lock-events.js';
 import type { LockStrategy } from '../../contracts/lock-strategy.js';
 import { LockTracker, type TrackedLock } from './lock-tracker.js';
-import { SlowWaits } from './slow-wait-warning.js';
+import { SlowWaitWarning } from './slow-wait-warning.js';
 
 describe('the warning of a slow wait', () => {
   const warn = jest.spyOn(Logger.prototype, 'warn').mockImplementation();
@@ -18,7 +18,7 @@ describe('the warning of a slow wait', () => {
   );
 
   let calls: LockTracker;
-  let waits: SlowWaits;
+  let waits: SlowWaitWarning;
   const wait = (
     strategy: LockStrategy,
     waitTime: number,
@@ -33,7 +33,7 @@ describe('the warning of a slow wait', () => {
 
   beforeEach(() => {
     calls = new LockTracker();
-    waits = new SlowWaits(calls.waiting);
+    waits = new SlowWaitWarning(calls.waiting);
     warn.mockClear();
     jest.useFakeTimers();
   });
@@ -74,7 +74,7 @@ describe('the warning of a slow wait', () => {
       /calls fail sooner instead, lower waitTime, [^.]+\.$/,
     ],
   ])('advises %s', async (_, heldFor, waiters, held, advice) => {
-    waits = new SlowWaits(calls.waiting, calls.holding);
+    waits = new SlowWaitWarning(calls.waiting, calls.holding);
     const holders = () => (heldFor ? [{ name: 'server 1', since: new Date(Date.now() - heldFor) }] : []);
     wait(
       strategyThat((key) => Promise.resolve({ key, held, holders: holders(), waiters })),
@@ -175,7 +175,7 @@ describe('the warning of a slow wait', () => {
   });
 
   it('names a holder whose transaction stands still, also if that took a while to begin', async () => {
-    waits = new SlowWaits(calls.waiting, calls.holding);
+    waits = new SlowWaitWarning(calls.waiting, calls.holding);
     const holder = wait(busy, 5_000);
     calls.taken(holder, {} as never);
     await jest.advanceTimersByTimeAsync(300);

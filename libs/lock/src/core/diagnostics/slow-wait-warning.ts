@@ -14,19 +14,19 @@ import { adviceOnKeyless, adviceOnLease, adviceOnNesting, adviceOnPool, isNested
 import { type PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 
 /** Calls with a shorter `waitTime` are not watched (milliseconds). */
-const MIN_WAIT_TIME = 1_000;
+const MIN_WAIT_TIME_MS = 1_000;
 
 /** At most one warning per method in this time, so that a contended key can't fill the log (milliseconds). */
-const WARNING_INTERVAL = 10_000;
+const WARNING_INTERVAL_MS = 10_000;
 
 /** An event handler can wait for minutes, so its warning is repeated after this many milliseconds. */
-const REPEAT_INTERVAL = 60_000;
+const REPEAT_INTERVAL_MS = 60_000;
 
 /** The time between two checks of the waiting calls. */
-const LOOK_INTERVAL = 100;
+const POLL_INTERVAL_MS = 100;
 
 /** If two checks are further apart than this, the extra time counts as a blocked event loop, and not as waiting for the lock. */
-const MAX_LOOK_GAP = 300;
+const MAX_POLL_GAP_MS = 300;
 
 /** If the current holder has had the lock for less than this fraction of a call's wait, that holder is not the cause of the long wait. */
 const NEW_HOLDER_SHARE = 0.1;
@@ -43,14 +43,14 @@ interface Contention {
  * Warns when a call has waited for half its `waitTime`, and names the holder and the length of the queue. Also warns when a holder's
  * transaction has sent no query for that long, because the holder may be waiting for a row that it has locked itself.
  */
-export class SlowWaits {
+export class SlowWaitWarning {
   private readonly logger = new Logger('DistributedLock');
-  private readonly throttle = new Throttle(WARNING_INTERVAL);
+  private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
   /** The methods that have had the warning about a stalled transaction. Each gets it only once, because the method may just be slow. */
   private readonly stalledMethods = new Set<string>();
   /** One timer checks all waits, because a timer per wait would cost each call more than everything else in this file. */
   private timer: NodeJS.Timeout | undefined;
-  private lookedAt = 0;
+  private checkedAt = 0;
 
   constructor(
     private readonly waiting: CallList,
@@ -61,23 +61,23 @@ export class SlowWaits {
   /** Starts the timer that checks the waiting calls, unless it runs already. */
   watch({ facts: { request } }: TrackedLock): void {
     if (this.timer !== undefined || !isWorthWatching(request)) return;
-    this.timer = setInterval(() => this.look(), LOOK_INTERVAL).unref();
+    this.timer = setInterval(() => this.checkCalls(), POLL_INTERVAL_MS).unref();
   }
 
-  private look(): void {
+  private checkCalls(): void {
     const now = performance.now();
     let isNeeded = false;
     this.waiting.forEach((call) => {
       const { request } = call.facts;
       if ((call.loggedAt !== 0 && !isPatient(call)) || !isWorthWatching(request)) return;
       isNeeded = true;
-      call.blockedFor += Math.max(0, now - Math.max(this.lookedAt, call.startedAt) - MAX_LOOK_GAP);
+      call.blockedFor += Math.max(0, now - Math.max(this.checkedAt, call.startedAt) - MAX_POLL_GAP_MS);
       const slowAt = call.startedAt + call.blockedFor + slowAfter(call);
-      if (now < (call.loggedAt === 0 ? slowAt : call.loggedAt + REPEAT_INTERVAL)) return;
+      if (now < (call.loggedAt === 0 ? slowAt : call.loggedAt + REPEAT_INTERVAL_MS)) return;
       call.loggedAt = now;
       void this.warn(call, now - call.startedAt);
     });
-    this.lookedAt = now;
+    this.checkedAt = now;
     this.holding?.forEach((call) => {
       const { request } = call.facts;
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
@@ -103,7 +103,7 @@ export class SlowWaits {
     const onOwnPool = strategy.adviceOnPool?.(key);
     const onPool = adviceOnPool(frame, startedAt) ?? onOwnPool ?? this.adviceOnHolders(waiter);
     const onLease = adviceOnLease(call, this.acquired);
-    let facts: string;
+    let details: string;
     try {
       const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
       const onNesting = adviceOnNesting(waiter, contention.heldFor);
@@ -117,12 +117,12 @@ export class SlowWaits {
             ]
           : [onNesting, onPool ?? onKeyless ?? this.adviceFor(waiter, contention, waited), onLease];
       // If the call got the lock during `inspect`, the store would name the call itself as the holder, so the holder is left out.
-      facts = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
+      details = `${waiter.takenAt === 0 ? holderAndQueue(contention) : ''}. ${advice.filter(Boolean).join(' ')}`;
     } catch (error) {
-      facts = noAnswer(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
+      details = storeFailureText(error, key, template) + (onOwnPool === undefined ? '' : ` ${onPool}`);
     }
     // The warning shows the key's template if there is one, because keys can contain personal data.
-    this.log(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${facts}`);
+    this.log(`${label} has waited ${(waited / 1_000).toFixed(1)} s for ${template ?? key}${details}`);
   }
 
   /**
@@ -233,7 +233,7 @@ function slowAfter(call: TrackedLock): number {
 }
 
 function isWorthWatching({ waitTime }: LockRequest): boolean {
-  return waitTime >= MIN_WAIT_TIME && waitTime !== Infinity;
+  return waitTime >= MIN_WAIT_TIME_MS && waitTime !== Infinity;
 }
 
 function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
@@ -250,7 +250,7 @@ function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
  * The end of the warning if the store could not be inspected. It includes the reason, such as a wrong password, because the call may fail
  * only minutes later. Only the library's own errors are quoted, because other errors may contain secrets.
  */
-function noAnswer(error: unknown, key: string, template = key): string {
+function storeFailureText(error: unknown, key: string, template = key): string {
   const reason = error instanceof LockError ? ` ${error.message.replace(`"${key}"`, () => template)}` : '';
   return `. The lock store can't say who has the lock: it may be down.${reason}`;
 }

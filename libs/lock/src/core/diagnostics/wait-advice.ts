@@ -121,8 +121,11 @@ export function adviceOnUnit(
  * Advice if this process holds the key through `acquire()`. The code after `acquire()` is not inside that lock unless it uses
  * `lease.run()`, so a call for the same key waits for its own caller.
  */
-export function adviceOnLease(facts: KeyRequest, acquired: AcquiredLocks | undefined): string | undefined {
-  if (acquired?.has(facts) !== true) return undefined;
+export function adviceOnLease(
+  keyRequest: KeyRequest,
+  acquired: AcquiredLocks | undefined,
+): string | undefined {
+  if (acquired?.has(keyRequest) !== true) return undefined;
   return (
     'This process holds the lock through LockService.acquire(). If this call is part of the work of that lease, make ' +
     'the call inside lease.run(() => …), so that it shares the lock.'

@@ -7,8 +7,8 @@ import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 const MB = 2 ** 20;
 
 /** Thresholds, as fractions of the heap that was free before the backlog. V8 collects garbage before garbage alone takes half of it. */
-export const FILLING = 1 / 3;
-export const FULL = 2 / 3;
+export const FILLING_SHARE = 1 / 3;
+export const FULL_SHARE = 2 / 3;
 
 export class FreeHeap {
   /** The heap limit of the process, in MB. */
@@ -22,7 +22,7 @@ export class FreeHeap {
   }
 
   /** Called when the backlog is over, so that the next backlog is measured from its own beginning. */
-  forget(): void {
+  reset(): void {
     this.leastUsed = Infinity;
   }
 

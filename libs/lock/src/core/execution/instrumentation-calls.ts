@@ -11,17 +11,17 @@ import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.
  * Acquires a lock through the hook `wait()`. Releases each lease that the hook doesn't return, including a lease that the store grants
  * after the hook has timed out.
  */
-export async function waitThrough(
+export async function waitInstrumented(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   acquire: () => Promise<StrategyLease>,
 ): Promise<StrategyLease> {
   let granted: StrategyLease[] = [];
-  let isAnswered = false;
+  let hasHookReturned = false;
   const waiting = (): Promise<StrategyLease> => {
-    const asking = Promise.resolve(acquire());
-    asking.then((lease) => void (isAnswered ? drop(lease) : granted.push(lease)), ignore);
-    return asking;
+    const acquiring = Promise.resolve(acquire());
+    acquiring.then((lease) => void (hasHookReturned ? drop(lease) : granted.push(lease)), ignore);
+    return acquiring;
   };
   try {
     const lease = await instrumentation.wait(event, waiting);
@@ -35,7 +35,7 @@ export async function waitThrough(
     granted = granted.includes(lease) ? granted.filter((each) => each !== lease) : [];
     return lease;
   } finally {
-    isAnswered = true;
+    hasHookReturned = true;
     if (granted.length > 0) await Promise.all(granted.map(drop));
   }
 }
@@ -46,7 +46,7 @@ export async function waitThrough(
  *
  * @param refused - provides the call's result if `hold()` has failed before it began the work
  */
-export async function holdThrough<T>(
+export async function holdInstrumented<T>(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   work: () => Promise<T>,
@@ -57,15 +57,15 @@ export async function holdThrough<T>(
     return await instrumentation.hold(event, () => (running = work()));
   } catch (error) {
     if (running === undefined) return refused(error);
-    void handled(running);
+    void markHandled(running);
     throw error;
   }
 }
 
 /** Prevents an unhandled rejection, which would end the process. A hook may start the wait or the work, and throw before it awaits it. */
-export function handled<T>(half: Promise<T>): Promise<T> {
-  half.catch(ignore);
-  return half;
+export function markHandled<T>(promise: Promise<T>): Promise<T> {
+  promise.catch(ignore);
+  return promise;
 }
 
 /** Releases an unused lease. If the release fails, the lock expires by itself. */

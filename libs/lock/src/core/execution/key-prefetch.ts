@@ -22,16 +22,16 @@ const MIN_KEYS = 4;
 const MAX_TRIES = 64;
 
 /** How long a call that has got its key waits for the check of the next keys. Those keys may be on a Cluster node that doesn't respond. */
-const MAX_LOOK_WAIT_MS = 100;
+const MAX_CHECK_WAIT_MS = 100;
 
 export class KeyPrefetch {
   /** The index of the key that the call is currently acquiring. */
-  private at = 0;
-  private readonly tries = new Map<string, Promise<Answer>>();
+  private position = 0;
+  private readonly tries = new Map<string, Promise<TryResult>>();
   /** The keys that a check has found busy. The next check stops before such a key, so that busy keys cause little extra traffic. */
   private readonly busy = new Set<string>();
   /** The number of running calls of {@link acquire}. It can exceed 1, because an instrumentation may request a lock twice. */
-  private asking = 0;
+  private pendingAcquires = 0;
   private pauseCheck: NodeJS.Immediate | undefined;
   private isOver = false;
 
@@ -60,11 +60,12 @@ export class KeyPrefetch {
     const trying = this.tries.get(key);
     // The tries are sent without the signal, because Node warns of more than ten listeners. So the abort is handled here.
     let abort = (): void => undefined;
-    const aborted = new Promise<Answer>((resolve) => (abort = () => resolve({})));
+    const aborted = new Promise<TryResult>((resolve) => (abort = () => resolve({})));
     signal?.addEventListener('abort', abort);
-    this.asking += 1;
+    this.pendingAcquires += 1;
     try {
-      if (trying === undefined || signal?.aborted === true) return await this.ask(strategy, request);
+      if (trying === undefined || signal?.aborted === true)
+        return await this.acquireAndPrefetch(strategy, request);
       const askedAt = performance.now();
       const { lease, error } = await Promise.race([aborted, trying]);
       if (lease !== undefined && this.tries.delete(key)) return lease;
@@ -73,13 +74,13 @@ export class KeyPrefetch {
       // A failed try is normally repeated as a waiting request. But the shutdown rejects waiters only once, and a store that didn't respond
       // may have used up the whole `waitTime`.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
-      return await this.ask(strategy, { ...request, waitTime, isRestOfWait: true });
+      return await this.acquireAndPrefetch(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
       signal?.removeEventListener('abort', abort);
-      this.asking -= 1;
+      this.pendingAcquires -= 1;
       this.pauseCheck ??= setImmediate(() => {
         this.pauseCheck = undefined;
-        if (this.asking === 0 && this.tries.size > 0) this.end();
+        if (this.pendingAcquires === 0 && this.tries.size > 0) this.end();
       });
     }
   }
@@ -90,20 +91,20 @@ export class KeyPrefetch {
     this.release();
   }
 
-  private async ask(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
+  private async acquireAndPrefetch(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     this.release();
-    const at = (this.at = this.keys.indexOf(request.key, this.at));
+    const at = (this.position = this.keys.indexOf(request.key, this.position));
     if (this.isOver || !takesAhead(strategy)) return strategy.acquire(request);
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
-    const keys = leading(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
+    const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
     // Prefetching a single key saves no round trip. But a key that was busy is checked anyway: if it has become free, its holder may have
     // released the other busy keys, too.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
-    const look = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
+    const check = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
     const lease = await strategy.acquire(request);
-    if (free === undefined) await withTimeout(MAX_LOOK_WAIT_MS, look);
+    if (free === undefined) await withTimeout(MAX_CHECK_WAIT_MS, check);
     if (free === undefined) this.end();
     else if (!this.isOver) this.tryFreeKeys(strategy, request.ttl, keys, free);
     return lease;
@@ -113,7 +114,7 @@ export class KeyPrefetch {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
     // Nothing is tried if the first key was busy, because the call has then waited, and the result of the check is outdated.
-    for (const key of leading(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
+    for (const key of takeWhile(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }
 
@@ -128,11 +129,11 @@ export class KeyPrefetch {
   }
 }
 
-type Answer = { readonly lease?: StrategyLease; readonly error?: Error };
-const granted = (lease: StrategyLease): Answer => ({ lease });
-const refused = (error: Error): Answer => ({ error });
+type TryResult = { readonly lease?: StrategyLease; readonly error?: Error };
+const granted = (lease: StrategyLease): TryResult => ({ lease });
+const refused = (error: Error): TryResult => ({ error });
 
-function leading(keys: string[], isIn: (key: string, i: number) => boolean): string[] {
+function takeWhile(keys: string[], isIn: (key: string, i: number) => boolean): string[] {
   const end = keys.findIndex((key, i) => !isIn(key, i));
   return end < 0 ? keys : keys.slice(0, end);
 }

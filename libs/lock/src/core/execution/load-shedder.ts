@@ -8,21 +8,21 @@
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
 import { currentFrame, holderAround } from '../call-tree/frames.js';
-import { FILLING, FreeHeap } from './free-heap.js';
+import { FILLING_SHARE, FreeHeap } from './free-heap.js';
 import type { CallSpec } from '../call/call-spec.js';
 import type { CallList } from '../diagnostics/lock-tracker.js';
 
-const MIN_ROOM = 50_000;
+const MIN_CAPACITY = 50_000;
 
 /**
  * How many calls may always wait in a heap of this size. A waiting call takes up to 5 KB, and the process itself needs the first 192 MB.
  */
-const roomIn = (heapMb: number): number => Math.min(MIN_ROOM, Math.max(1_000, (heapMb - 192) * 160));
+const capacityOf = (heapMb: number): number => Math.min(MIN_CAPACITY, Math.max(1_000, (heapMb - 192) * 160));
 
 /** During an overload, this many more calls may wait if their keys are not among the overloaded keys. */
 const RESERVE = 300;
 
-interface FullRoom {
+interface Overload {
   /** The number of calls that were waiting when the overload began, and the first key of each. */
   readonly size: number;
   readonly keys: ReadonlySet<string>;
@@ -32,8 +32,8 @@ interface FullRoom {
 
 export class LoadShedder {
   private readonly heap = new FreeHeap();
-  private readonly room = roomIn(this.heap.limit);
-  private full: FullRoom | undefined;
+  private readonly capacity = capacityOf(this.heap.limit);
+  private overload: Overload | undefined;
 
   constructor(private readonly waiting: CallList) {}
 
@@ -43,17 +43,17 @@ export class LoadShedder {
    */
   refusalOf({ keys, eventSource }: CallSpec): LockUnavailableError | undefined {
     const { size } = this.waiting;
-    if (size < this.room) {
-      this.heap.forget();
-      return (this.full = undefined);
+    if (size < this.capacity) {
+      this.heap.reset();
+      return (this.overload = undefined);
     }
     // Events have their own limit. A nested call always passes, because the outer call that holds a lock must be able to finish.
     if (eventSource !== undefined || holderAround(currentFrame()) !== undefined) return undefined;
-    const full = (this.full ??= this.heap.usedShare() < FILLING ? undefined : this.close());
+    const full = (this.overload ??= this.heap.usedShare() < FILLING_SHARE ? undefined : this.beginOverload());
     return full && size >= full.size + (full.keys.has(keys[0]) ? 0 : RESERVE) ? full.refusal : undefined;
   }
 
-  private close(): FullRoom {
+  private beginOverload(): Overload {
     const { size } = this.waiting;
     const keys = new Set<string>();
     this.waiting.forEach(({ facts }) => keys.add(facts.call.keys[0]));

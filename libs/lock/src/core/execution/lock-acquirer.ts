@@ -23,7 +23,7 @@ import { Logger } from '../../utils/logger.js';
 import { withLowerCaseUuids } from '../../contracts/keys/stored-key.js';
 import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { runAsStoreRequest, runAt, runInside } from '../call-tree/frames.js';
-import { Hold, type Granted } from '../call-tree/hold.js';
+import { Hold, type GrantedLock } from '../call-tree/hold.js';
 import { lenderOf, acquireNested } from '../call-tree/reentrancy.js';
 import { scopeAround } from '../call-tree/transaction-scope.js';
 import { noteWait } from '../call-tree/wait-graph.js';
@@ -35,7 +35,7 @@ import {
   type Coordinator,
 } from '../call/transaction-port.js';
 import { MaskedLossWarning } from '../diagnostics/masked-loss-warning.js';
-import { waitThrough } from './instrumentation-calls.js';
+import { waitInstrumented } from './instrumentation-calls.js';
 import { KeyPrefetch } from './key-prefetch.js';
 import { MultiKeyWaits } from './multi-key-waits.js';
 import type { KeyRequest, CallSpec } from '../call/call-spec.js';
@@ -45,7 +45,7 @@ import { LockReporter } from '../diagnostics/lock-reporter.js';
 import { LockedCall, type LockedCallParts } from './locked-call.js';
 import { MissingRows } from '../call/missing-rows.js';
 import type { TrackedLock, LockTracker } from '../diagnostics/lock-tracker.js';
-import { SlowWaits } from '../diagnostics/slow-wait-warning.js';
+import { SlowWaitWarning } from '../diagnostics/slow-wait-warning.js';
 import { transactionsAround } from '../diagnostics/wait-advice.js';
 
 /** Sends one request for a lock to its strategy. */
@@ -62,7 +62,7 @@ export interface WaitPolicy {
    */
   delay(call: LockedCall): Promise<unknown> | undefined;
   /** Gets one lock through `send`. The policy may change the request first, and may send it again after a rejection. */
-  request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease>;
+  request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease>;
 }
 
 /** The dependencies of a {@link LockAcquirer}. */
@@ -87,13 +87,13 @@ export interface LockAcquirerParts {
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
   private readonly callParts: LockedCallParts;
-  private readonly slowWaits: SlowWaits;
+  private readonly slowWaitWarning: SlowWaitWarning;
   private readonly missingRows = new MissingRows();
 
   constructor(private readonly app: LockAcquirerParts) {
     const { calls, coordinator, followUps } = app;
-    this.slowWaits = new SlowWaits(calls.waiting, calls.holding, calls.acquired);
-    this.callParts = { coordinator, followUps, hiddenLosses: new MaskedLossWarning() };
+    this.slowWaitWarning = new SlowWaitWarning(calls.waiting, calls.holding, calls.acquired);
+    this.callParts = { coordinator, followUps, maskedLossWarning: new MaskedLossWarning() };
   }
 
   /** Acquires all locks of a call. If one lock can't be acquired, the earlier ones are released. */
@@ -171,7 +171,7 @@ export class LockAcquirer {
     // Inside an open transaction, the call acquires all its keys before it waits for any turn. This flag says that a turn was postponed.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
-    let ahead: KeyPrefetch | undefined;
+    let prefetch: KeyPrefetch | undefined;
     let later: MultiKeyWaits | undefined;
     // The start time lets a `LockBusyError` tell the whole wait. An outermost call with one key needs none, because the strategy measures
     // all of that call's wait.
@@ -180,7 +180,7 @@ export class LockAcquirer {
       if (around?.isEnding === true) await around.decided();
       if (locked.outer !== undefined || keys.length > 1) {
         const strategies = keys.map((key) => this.check(locked, key));
-        ahead = KeyPrefetch.of(locked, strategies);
+        prefetch = KeyPrefetch.of(locked, strategies);
         // Event handlers don't wait for several keys in one request, because a handler would block its first keys for minutes meanwhile.
         if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
           later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
@@ -190,16 +190,18 @@ export class LockAcquirer {
       let { waitTime } = options;
       for (const key of keys) {
         const askedAt = keys.length === 1 ? 0 : performance.now();
-        let facts = this.keyRequestOf(call, options, key, waitTime, signal);
-        if (waitTime < options.waitTime) facts = markRemainingWait(facts);
-        if (key !== keys[0]) facts = { ...facts, request: { ...facts.request, arrivedAt: beganAt } };
-        if (facts.wait !== undefined && locked.transactionHolds.length > 0) facts = asOrdinary(facts);
-        if (ahead !== undefined) facts = { ...facts, ahead };
-        if (key === later?.first) facts = { ...facts, request: { ...facts.request, later } };
+        let keyRequest = this.keyRequestOf(call, options, key, waitTime, signal);
+        if (waitTime < options.waitTime) keyRequest = markRemainingWait(keyRequest);
+        if (key !== keys[0])
+          keyRequest = { ...keyRequest, request: { ...keyRequest.request, arrivedAt: beganAt } };
+        if (keyRequest.wait !== undefined && locked.transactionHolds.length > 0)
+          keyRequest = withoutEventWait(keyRequest);
+        if (prefetch !== undefined) keyRequest = { ...keyRequest, prefetch };
+        if (key === later?.first) keyRequest = { ...keyRequest, request: { ...keyRequest.request, later } };
         const hold = await inTransactionsOf(locked.transactionHolds, () =>
           isReported
-            ? this.takeOne(locked, key, facts, later)
-            : this.takeOneUnreported(locked, key, facts, later),
+            ? this.takeOne(locked, key, keyRequest, later)
+            : this.takeOneUnreported(locked, key, keyRequest, later),
         );
         locked.add(hold);
         if (keys.length > 1) waitTime = Math.max(0, waitTime - (performance.now() - askedAt));
@@ -218,7 +220,7 @@ export class LockAcquirer {
     } catch (error) {
       if (beganAt !== undefined && error instanceof LockBusyError)
         tellWholeWait(error, performance.now() - beganAt);
-      ahead?.end();
+      prefetch?.end();
       await Promise.all([locked.finish(false), locked.release()]);
       throw this.missingRows.errorFor(call.label, error);
     }
@@ -259,22 +261,25 @@ export class LockAcquirer {
   private async takeOne(
     locked: LockedCall,
     key: CallKey,
-    facts: KeyRequest,
+    keyRequest: KeyRequest,
     later: MultiKeyWaits | undefined,
   ): Promise<Hold> {
-    if (lenderOf(locked.outer, facts.strategy, key.key) !== undefined)
-      return this.acquireInTree(locked, facts, undefined);
+    if (lenderOf(locked.outer, keyRequest.strategy, key.key) !== undefined)
+      return this.acquireInTree(locked, keyRequest, undefined);
     // Inside a transaction whose end the library can't see, the lock would be released before the commit, so the call throws. A strategy
     // such as `typeormLock()` may join that transaction, but only the granted lease tells whether it did.
-    const isInUnseen = this.isInUnseenTransaction(facts);
-    if (isInUnseen && facts.strategy.locksInTransaction !== true)
+    const isInUnseen = this.isInUnseenTransaction(keyRequest);
+    if (isInUnseen && keyRequest.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);
-    const report = this.beginReport(later?.resume(key) ?? this.app.calls.began(facts, locked.outer), key);
+    const report = this.beginReport(
+      later?.resume(key) ?? this.app.calls.began(keyRequest, locked.outer),
+      key,
+    );
     try {
       const hold =
         locked.outer === undefined
-          ? new Hold(grantedOf(facts, await this.acquireFromStore(facts, report)), locked)
-          : await this.acquireInTree(locked, facts, report);
+          ? new Hold(grantedOf(keyRequest, await this.acquireFromStore(keyRequest, report)), locked)
+          : await this.acquireInTree(locked, keyRequest, report);
       if (isInUnseen && hold.granted.lease.transaction?.isForeign !== true) {
         await hold.leave();
         throw endsBeforeCommit(locked.label, key.typed);
@@ -297,12 +302,12 @@ export class LockAcquirer {
   private async takeOneUnreported(
     locked: LockedCall,
     key: CallKey,
-    facts: KeyRequest,
+    keyRequest: KeyRequest,
     later: MultiKeyWaits | undefined,
   ): Promise<Hold> {
     try {
-      const lease = await this.app.policy.request(facts, (request) => acquire(facts, request));
-      return new Hold(grantedOf(facts, lease), locked);
+      const lease = await this.app.policy.request(keyRequest, (request) => acquire(keyRequest, request));
+      return new Hold(grantedOf(keyRequest, lease), locked);
     } catch (error) {
       throw withTypedKey(error, later?.keyOf(error) ?? key);
     }
@@ -310,7 +315,7 @@ export class LockAcquirer {
 
   private beginReport(running: TrackedLock, key: CallKey): LockReporter {
     const report = new LockReporter(this.app.events, this.app.calls, running, key);
-    this.slowWaits.watch(running);
+    this.slowWaitWarning.watch(running);
     return report;
   }
 
@@ -321,10 +326,10 @@ export class LockAcquirer {
    */
   private acquireInTree(
     locked: LockedCall,
-    facts: KeyRequest,
+    keyRequest: KeyRequest,
     report: LockReporter | undefined,
   ): Promise<Hold> {
-    const { event, request, strategy } = facts;
+    const { event, request, strategy } = keyRequest;
     const { key, waitTime, signal, limit } = request;
     const { order, events } = this.app;
     if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
@@ -342,7 +347,7 @@ export class LockAcquirer {
         label: event.label,
         waitTime,
         signal,
-        isLent: report === undefined,
+        isHeldByCaller: report === undefined,
       },
       frame: locked.outer,
       ignoresLoss: locked.options.whenLost === 'ignore',
@@ -350,7 +355,7 @@ export class LockAcquirer {
         ended: (failure) =>
           failure && events.emit('releaseFailed', { ...(report?.event ?? event), ...failure }),
       },
-      askStore: async () => {
+      acquireFromStore: async () => {
         const left = Math.max(0, waitTime - Math.floor(performance.now() - askedAt));
         const transactions = transactionsAround(locked.outer);
         for (const transaction of transactions) transaction.noteWait();
@@ -360,12 +365,15 @@ export class LockAcquirer {
             : noteWait(locked.outer, { blockers: () => [], atStore: { key, askedAt, waitTime } });
         try {
           const isNested = transactions.length > 0 && strategy.locksInTransaction === true;
-          const rest = { ...facts, request: { ...request, waitTime: left, ...(isNested && { isNested }) } };
+          const rest = {
+            ...keyRequest,
+            request: { ...request, waitTime: left, ...(isNested && { isNested }) },
+          };
           const lease = await this.acquireFromStore(
             isDelayed && left < waitTime ? markRemainingWait(rest) : rest,
             report,
           );
-          return grantedOf(facts, lease);
+          return grantedOf(keyRequest, lease);
         } finally {
           forget?.();
         }
@@ -375,16 +383,18 @@ export class LockAcquirer {
     return obtaining;
   }
 
-  private acquireFromStore(facts: KeyRequest, report: LockReporter | undefined): Promise<StrategyLease> {
+  private acquireFromStore(keyRequest: KeyRequest, report: LockReporter | undefined): Promise<StrategyLease> {
     const { instrumentation, policy } = this.app;
-    const { later } = facts.request;
+    const { later } = keyRequest.request;
     const send = (request: LockRequest): Promise<StrategyLease> =>
       instrumentation === undefined
-        ? acquire(facts, request)
-        : waitThrough(instrumentation, report?.event ?? facts.event, () => acquire(facts, request));
+        ? acquire(keyRequest, request)
+        : waitInstrumented(instrumentation, report?.event ?? keyRequest.event, () =>
+            acquire(keyRequest, request),
+          );
     return later instanceof MultiKeyWaits && report !== undefined
-      ? later.during(report.running, () => policy.request(facts, send))
-      : policy.request(facts, send);
+      ? later.during(report.tracked, () => policy.request(keyRequest, send))
+      : policy.request(keyRequest, send);
   }
 
   private keyRequestOf(
@@ -397,7 +407,7 @@ export class LockAcquirer {
     const { key, typed } = callKey;
     const { holdAtMost, holdAtLeast, limit, strategy: requested, ttl: wanted } = options;
     const name = this.app.strategies.nameFor(typed, requested);
-    const ttl = holdAtMost === undefined ? wanted : Math.max(SHORTEST_TTL, Math.min(wanted, holdAtMost));
+    const ttl = holdAtMost === undefined ? wanted : Math.max(MIN_TTL_MS, Math.min(wanted, holdAtMost));
     const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
     const strategy = this.strategyOf(call.label, options, name);
     // `transaction: false` is an error with a lock that is always a transaction. The exception is a default that names a data source,
@@ -449,13 +459,13 @@ function endsBeforeCommit(label: string, key: string): LockConfigurationError {
   );
 }
 
-function acquire({ strategy, ahead }: KeyRequest, request: LockRequest): Promise<StrategyLease> {
+function acquire({ strategy, prefetch }: KeyRequest, request: LockRequest): Promise<StrategyLease> {
   return runAsStoreRequest(() =>
-    ahead === undefined ? strategy.acquire(request) : ahead.acquire(strategy, request),
+    prefetch === undefined ? strategy.acquire(request) : prefetch.acquire(strategy, request),
   );
 }
 
-function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLease): Granted {
+function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLease): GrantedLock {
   return { key: request.key, lease, strategy, strategyName: event.strategy, limit: request.limit };
 }
 
@@ -464,18 +474,18 @@ function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLeas
  * occupies a connection, and must not wait for its further keys for minutes. After a timeout, the handler releases its locks and starts
  * again.
  */
-function asOrdinary(facts: KeyRequest): KeyRequest {
-  const { request, wait } = facts;
+function withoutEventWait(keyRequest: KeyRequest): KeyRequest {
+  const { request, wait } = keyRequest;
   const waitTime =
     wait?.isPatient === true ? Math.min(request.waitTime, LOCK_DEFAULTS.waitTime) : request.waitTime;
-  return { ...facts, request: { ...request, waitTime }, wait: undefined };
+  return { ...keyRequest, request: { ...request, waitTime }, wait: undefined };
 }
 
-function markRemainingWait(facts: KeyRequest): KeyRequest {
-  const { request } = facts;
+function markRemainingWait(keyRequest: KeyRequest): KeyRequest {
+  const { request } = keyRequest;
   return request.waitTime < LATE_ANSWER_MS
-    ? { ...facts, request: { ...request, isRestOfWait: true } }
-    : facts;
+    ? { ...keyRequest, request: { ...request, isRestOfWait: true } }
+    : keyRequest;
 }
 
 function withTypedKey(error: unknown, { key, typed }: CallKey): unknown {
@@ -509,4 +519,4 @@ export function limitsMissing(label: string, strategy: string): LockConfiguratio
 }
 
 /** A short `holdAtMost` lowers the `ttl`, but not below this many milliseconds, because the lease would be renewed in a hot loop. */
-const SHORTEST_TTL = 100;
+const MIN_TTL_MS = 100;

@@ -909,7 +909,7 @@ class FaultyStrategy extends LockStrategy {
   }
 }
 
-/** Grants every wish after 20 ms, with tokens that rise, and writes down the wishes. */
+/** Grants every request after 20 ms, with tokens that rise, and records the requests. */
 class FencingStrategy extends LockStrategy {
   override readonly traits = { scope: 'shared', order: 'none', fencing: true } as const;
 

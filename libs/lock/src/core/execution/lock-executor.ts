@@ -19,7 +19,7 @@ import { eventOf } from '../../contracts/lock-events.js';
 import { ambientTransactionRunner } from '../context/ambient-contexts.js';
 import { typedKeys } from '../call/call-keys.js';
 import type { MethodHooks } from '../call/transaction-port.js';
-import { holdThrough } from './instrumentation-calls.js';
+import { holdInstrumented } from './instrumentation-calls.js';
 import type { Lease } from '../call/lease.js';
 import { LockAcquirer, type LockAcquirerParts } from './lock-acquirer.js';
 import type { CallSpec } from '../call/call-spec.js';
@@ -67,7 +67,7 @@ export interface LockExecutorParts extends LockAcquirerParts {
 export class LockExecutor {
   readonly acquirer: LockAcquirer;
   readonly loadShedder: LoadShedder;
-  private readonly undoneWrites = new RollbackWarning();
+  private readonly rollbackWarning = new RollbackWarning();
 
   constructor(private readonly app: LockExecutorParts) {
     this.acquirer = new LockAcquirer(app);
@@ -162,7 +162,7 @@ export class LockExecutor {
       if (isReleased) await locked.finish(false).catch(() => undefined);
       throw refusal;
     };
-    return holdThrough(instrumentation, event, begin, refused);
+    return holdInstrumented(instrumentation, event, begin, refused);
   }
 
   /**
@@ -185,7 +185,9 @@ export class LockExecutor {
       if (preparing !== undefined) await preparing;
       try {
         locked.isInMethod = true;
-        const result = await (noRollbackFor === undefined ? work(locked.lease) : catchListed(locked, work));
+        const result = await (noRollbackFor === undefined
+          ? work(locked.lease)
+          : catchNoRollbackErrors(locked, work));
         if (locked.methodEnd !== undefined && locked.deferredError !== undefined) throw locked.deferredError;
         return rejectLazyResult(result, locked.label);
       } catch (error) {
@@ -209,13 +211,13 @@ export class LockExecutor {
         throw lossWithResult(locked.signal.reason, result);
     } catch (error) {
       locked.failure = { error };
-      this.undoneWrites.note(locked, error, isBatch);
+      this.rollbackWarning.note(locked, error, isBatch);
       await locked.finish(false).catch(() => undefined);
       throw locked.explain(error, hasFailedAfterLoss);
     }
     await locked.finish(true);
     if (locked.failure === undefined) return result;
-    this.undoneWrites.noteListed(locked, locked.failure.error);
+    this.rollbackWarning.noteListed(locked, locked.failure.error);
     throw locked.failure.error;
   }
 
@@ -226,13 +228,13 @@ export class LockExecutor {
     options: ResolvedLockOptions,
     work: (lease: Lease) => Promise<T> | T,
   ): Promise<T> {
-    if (error instanceof LockBusyError) return this.answerBusy<T>(error, call, options);
+    if (error instanceof LockBusyError) return this.handleBusy<T>(error, call, options);
     if (!(error instanceof LockUnavailableError) || options.whenUnavailable !== 'run') throw error;
     return this.runInstrumented(this.acquirer.withoutLocks(call, options, error), call, work);
   }
 
   /** Handles a busy lock as `whenBusy` says: throws the error, returns the result of the user's function, or skips the call. */
-  async answerBusy<T>(
+  async handleBusy<T>(
     error: LockBusyError,
     call: CallSpec,
     { whenBusy, waitTime }: ResolvedLockOptions,
@@ -259,7 +261,10 @@ function resolve({ label, options }: CallSpec, defaults: LockDefaults | undefine
  * Runs a method with `noRollbackFor`. An error that the option lists counts as a normal return, so that the transaction commits. The error
  * is stored in `locked.failure`, and is thrown after the locks are released.
  */
-async function catchListed<T>(locked: LockedCall, work: (lease: Lease) => Promise<T> | T): Promise<T> {
+async function catchNoRollbackErrors<T>(
+  locked: LockedCall,
+  work: (lease: Lease) => Promise<T> | T,
+): Promise<T> {
   try {
     return await work(locked.lease);
   } catch (error) {

@@ -25,7 +25,7 @@ const MAX_RELEASE_WAIT_MS = 250;
 export interface LockedCallParts {
   readonly coordinator: Coordinator;
   readonly followUps: FollowUps;
-  readonly hiddenLosses: MaskedLossWarning;
+  readonly maskedLossWarning: MaskedLossWarning;
 }
 
 /**
@@ -223,7 +223,7 @@ export class LockedCall implements Lender, LeasedCall {
     this.heldSince = performance.now();
     const { holdAtMost } = this.options;
     if (holdAtMost !== undefined && this.holds.length > 0) this.limitTime(holdAtMost);
-    for (const hold of this.holds) hold.use();
+    for (const hold of this.holds) hold.markUsed();
     this.endsTransaction = this.holds.some(ownsTransaction);
     if (!this.needsTurns) this.timeLimit?.start();
   }
@@ -319,7 +319,7 @@ export class LockedCall implements Lender, LeasedCall {
    */
   explain(error: unknown, isAfterLoss = false): unknown {
     const explained = this.transactions.explain(error);
-    if (isAfterLoss) this.app.hiddenLosses.note(this, this.signal.reason, explained);
+    if (isAfterLoss) this.app.maskedLossWarning.note(this, this.signal.reason, explained);
     return explained;
   }
 

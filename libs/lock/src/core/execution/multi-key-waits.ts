@@ -53,10 +53,10 @@ export class MultiKeyWaits implements LaterKeys {
    * Runs the request for the first key, during which the strategy reports through `waitsFor`. An instrumentation may end the request while
    * the strategy is still waiting.
    */
-  async during<T>(first: TrackedLock, ask: () => Promise<T>): Promise<T> {
+  async during<T>(first: TrackedLock, request: () => Promise<T>): Promise<T> {
     this.waits.set(this.first.key, (this.current = first));
     try {
-      return await ask();
+      return await request();
     } finally {
       this.waitsFor(undefined);
       this.current = undefined;
@@ -78,8 +78,8 @@ export class MultiKeyWaits implements LaterKeys {
 
   /** Resumes and returns the paused wait for a key. Undefined if the call has not waited for that key yet. */
   resume({ key }: CallKey): TrackedLock | undefined {
-    const running = this.waits.get(key);
-    if (running !== undefined) this.calls.resume(running);
-    return running;
+    const tracked = this.waits.get(key);
+    if (tracked !== undefined) this.calls.resume(tracked);
+    return tracked;
   }
 }

@@ -23,7 +23,7 @@ const callsByLock = new WeakMap<Hold, EndedCalls>();
 
 /** Called when a call that has borrowed a lock is done. Removes the listeners of its signal once all its locks have ended. */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
-  if (!isHeard(signal)) return;
+  if (!hasListeners(signal)) return;
   // The call's own locks come last, and so are awaited first, because they keep the call in memory.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
@@ -54,12 +54,12 @@ class EndedCalls {
 
   add(call: EndedCall): void {
     if (this.calls.push(call) < this.sweepAt) return;
-    this.calls = this.calls.filter(({ signal }) => isHeard(signal.deref()));
+    this.calls = this.calls.filter(({ signal }) => hasListeners(signal.deref()));
     this.sweepAt = Math.max(MANY_CALLS, 2 * this.calls.length);
   }
 }
 
-function isHeard(signal: AbortSignal | undefined): boolean {
+function hasListeners(signal: AbortSignal | undefined): boolean {
   return signal !== undefined && getEventListeners(signal, 'abort').length > 0;
 }
 

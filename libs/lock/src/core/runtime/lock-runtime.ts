@@ -14,7 +14,7 @@ import type { KeyRequest, CallSpec } from '../call/call-spec.js';
 import { LockExecutor, type LockExecutorParts } from '../execution/lock-executor.js';
 import type { LockedCall } from '../execution/locked-call.js';
 import { LockTracker } from '../diagnostics/lock-tracker.js';
-import { afterSender } from '../features/events/listener-delay.js';
+import { waitForSender } from '../features/events/listener-delay.js';
 import { Shutdown } from './shutdown.js';
 
 /** The dependencies of a {@link LockRuntime}. */
@@ -120,20 +120,22 @@ export class LockRuntime implements WaitPolicy {
   delay(call: LockedCall): Promise<unknown> | undefined {
     const { strategies, coordinator } = this.app;
     const { strategy } = call.options;
-    return afterSender(call, (key) => strategies.get(strategies.nameFor(key, strategy)), coordinator);
+    return waitForSender(call, (key) => strategies.get(strategies.nameFor(key, strategy)), coordinator);
   }
 
   /**
    * An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the shutdown has begun. A scheduled job
    * that has claimed its tick may retry after a rejection, because no other server will run that tick.
    */
-  request(facts: KeyRequest, send: SendRequest): Promise<StrategyLease> {
-    if (facts.wait !== undefined) return this.eventWaits.ask(facts.wait, facts, send);
-    const asking = this.shutdown.signal.aborted ? this.shutdown.askLate(facts, send) : send(facts.request);
-    const { asksAgain } = facts.call;
-    if (asksAgain === undefined) return asking;
-    return asking.catch(async (refusal: unknown) => {
-      if (await asksAgain(refusal)) return this.request(facts, send);
+  request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease> {
+    if (keyRequest.wait !== undefined) return this.eventWaits.acquire(keyRequest.wait, keyRequest, send);
+    const acquiring = this.shutdown.signal.aborted
+      ? this.shutdown.acquireLate(keyRequest, send)
+      : send(keyRequest.request);
+    const { asksAgain } = keyRequest.call;
+    if (asksAgain === undefined) return acquiring;
+    return acquiring.catch(async (refusal: unknown) => {
+      if (await asksAgain(refusal)) return this.request(keyRequest, send);
       throw refusal;
     });
   }

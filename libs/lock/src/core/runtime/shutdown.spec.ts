@@ -10,7 +10,7 @@ import { afterCommit } from '../context/after-commit.js';
 import { LockRuntime } from './lock-runtime.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
 
-describe('the shut-down', () => {
+describe('the shutdown', () => {
   let runtime: LockRuntime;
   let strategies: LockStrategyProvider;
 

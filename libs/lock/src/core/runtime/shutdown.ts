@@ -151,7 +151,7 @@ export class Shutdown {
     // events that may be lost. That last request may be awaiting an in-process event, so in-process events may wait only a second while a
     // consumer is open.
     const consumerTimer = setInterval(() => {
-      if (consumers?.isAnyOpen === true) events.dropOwn(performance.now() - LAST_WAIT_MS);
+      if (consumers?.isAnyOpen === true) events.dropInProcessEvents(performance.now() - LAST_WAIT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
@@ -206,9 +206,9 @@ export class Shutdown {
   }
 
   /** Acquires the lock for a call that begins during the shutdown. The call may wait for a second at most. */
-  async askLate(
+  async acquireLate(
     { event, request }: KeyRequest,
-    ask: (request: LockRequest) => Promise<StrategyLease>,
+    send: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     const refusal = shutdownError(event.key, event.strategy);
     if (this.isClosing && heldKeys(currentFrame()).length === 0) {
@@ -220,10 +220,10 @@ export class Shutdown {
     const waitTime = Math.min(request.waitTime, LAST_WAIT_MS);
     const endsAt = performance.now() + waitTime;
     try {
-      return await ask({ ...request, waitTime }).catch((error: unknown) => {
+      return await send({ ...request, waitTime }).catch((error: unknown) => {
         if (!(error instanceof LockShutdownError)) throw error;
         // The shutdown's `rejectWaiters` is meant for calls that waited before the draining began, so a late call retries once.
-        return ask({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
+        return send({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
       });
     } catch (error) {
       const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;

@@ -39,7 +39,7 @@ const KNOWN_OPTIONS: readonly string[] = [
  *
  * @throws {LockConfigurationError} the token is in the wrong place, or an option is unknown and there is no token.
  */
-export function namesToken(options: ForceReleaseOptions): boolean {
+export function hasToken(options: ForceReleaseOptions): boolean {
   const isObject = typeof options === 'object' && options !== null && !Array.isArray(options);
   if (isObject && 'token' in options) return true;
   const unknown = isObject ? Object.keys(options).find((name) => !KNOWN_OPTIONS.includes(name)) : undefined;

@@ -74,21 +74,21 @@ export class LeaderElection {
   /** Aborts to end the wait for a term. It aborts with {@link stop}, or sooner, as soon as the shutdown begins. */
   private readonly withdrawal: AbortSignal;
   /** The quoted key, for log messages. */
-  private readonly shown: string;
+  private readonly quotedKey: string;
 
   constructor(
     private readonly app: CampaignParts,
     private readonly candidate: Candidate,
   ) {
-    const { signal: shutDown, elections } = app.runtime.shutdown;
-    this.stop = candidate.signal === undefined ? shutDown : AbortSignal.any([candidate.signal, shutDown]);
+    const { signal: draining, elections } = app.runtime.shutdown;
+    this.stop = candidate.signal === undefined ? draining : AbortSignal.any([candidate.signal, draining]);
     this.withdrawal = AbortSignal.any([this.stop, elections]);
-    this.shown = `"${printable(candidate.key)}"`;
+    this.quotedKey = `"${printable(candidate.key)}"`;
   }
 
   /** Resolves when the work has finished, or when the election was stopped and the work has ended. */
   async run(): Promise<void> {
-    const { withdrawal: signal, shown } = this;
+    const { withdrawal: signal, quotedKey } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
     // Lists of locks recognise a leader by this label, also in other processes.
     // So the ordinary events of `@Leader` have the label `LockService.lead` too, and `method` names the leading method for those lists.
@@ -106,7 +106,7 @@ export class LeaderElection {
       try {
         lease = await this.app.runtime.executor.acquireLeadership(call);
         isFirst = false;
-        if (await this.serve(lease)) return;
+        if (await this.runTerm(lease)) return;
       } catch (error) {
         // Early in the shutdown, `withdrawal` has aborted while a term still runs. A failure of that term must still be logged.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
@@ -121,7 +121,7 @@ export class LeaderElection {
         if (!isFollower)
           logFailure(
             this.logger,
-            `Leading ${shown} failed in ${label}; applying again in ${retryDelay} ms.`,
+            `Leading ${quotedKey} failed in ${label}; applying again in ${retryDelay} ms.`,
             error,
           );
       }
@@ -133,7 +133,7 @@ export class LeaderElection {
   /**
    * Runs one term, and releases its lock. Resolves to true if the work has finished, and to false if the process should try to lead again.
    */
-  private async serve(lease: Lease): Promise<boolean> {
+  private async runTerm(lease: Lease): Promise<boolean> {
     await using held = lease;
     const { stop } = this;
     // The lease's signal aborts with a `LockLostError`. If the store is down, that happens within one `ttl`, when the lease expires.
@@ -146,14 +146,14 @@ export class LeaderElection {
     const end = (ending: Ending, cause?: unknown): void => {
       if (term.signal.aborted) return;
       term.abort(cause);
-      this.tellEnd({ ...event, ...ending, held: performance.now() - began });
+      this.reportEnd({ ...event, ...ending, held: performance.now() - began });
     };
     const onLoss = (): void => end({ reason: 'lost', error: lost.reason }, lost.reason);
     const onStop = (): void => end({ reason: 'stopped' }, stop.reason);
     lost.addEventListener('abort', onLoss);
     stop.addEventListener('abort', onStop);
     try {
-      this.logger.log(`${event.label} leads ${this.shown} now.`);
+      this.logger.log(`${event.label} leads ${this.quotedKey} now.`);
       this.app.events.emit('leadershipGained', { ...event, token: held.token });
       // The work is awaited without a limit, even after the lock is lost. Only `@Leader` stops waiting for its method: see `leaders.ts`.
       if (!term.signal.aborted) await held.run(() => this.candidate.work(term.signal, held));
@@ -177,13 +177,13 @@ export class LeaderElection {
     return eventOf(this.candidate, key, this.app.strategies.nameFor(key, options.strategy));
   }
 
-  private tellEnd(event: LockEventMap['leadershipEnded']): void {
+  private reportEnd(event: LockEventMap['leadershipEnded']): void {
     const { label, reason, error } = event;
     if (reason === 'lost') {
       const why = error instanceof LockLostError ? error.reason : String(error);
-      this.logger.warn(`${label} lost the leadership of ${this.shown}: ${why}. It applies again.`);
+      this.logger.warn(`${label} lost the leadership of ${this.quotedKey}: ${why}. It applies again.`);
     } else {
-      this.logger.log(`${label} no longer leads ${this.shown}, because ${REASONS[reason]}.`);
+      this.logger.log(`${label} no longer leads ${this.quotedKey}, because ${REASONS[reason]}.`);
     }
     this.app.events.emit('leadershipEnded', event);
   }

@@ -24,7 +24,7 @@ import { storedKey } from '../../contracts/keys/stored-key.js';
 import { forgetJob, listJobs } from '../features/jobs/job-records.js';
 import { LeaderElection, DEFAULT_RETRY_DELAY_MS, noLeadInTransaction } from './leader-election.js';
 import { namesRowIn } from '../call/call-keys.js';
-import { namesToken, readToken, tokensUnchecked, type ForceReleaseOptions } from './force-release-options.js';
+import { hasToken, readToken, tokensUnchecked, type ForceReleaseOptions } from './force-release-options.js';
 import { checkValues } from './missing-key-values.js';
 import type { Lease } from '../call/lease.js';
 import type { CallSpec } from '../call/call-spec.js';
@@ -244,7 +244,7 @@ export class LockService {
    * ```
    */
   list(options: Settings<LockListOptions> = {}): Promise<LockList> {
-    return answerOf(this.app, this.app.list(fromText<LockListOptions>(options, { limit: 'number' })));
+    return awaitQuery(this.app, this.app.list(fromText<LockListOptions>(options, { limit: 'number' })));
   }
 
   /**
@@ -261,7 +261,7 @@ export class LockService {
    */
   async jobs(options: JobListOptions = {}): Promise<readonly JobRecord[]> {
     await this.app.jobs?.flush();
-    return answerOf(this.app, listJobs(this.app.strategies, options));
+    return awaitQuery(this.app, listJobs(this.app.strategies, options));
   }
 
   /**
@@ -272,7 +272,7 @@ export class LockService {
    */
   async forgetJob(key: string, options: ForgetJobOptions = {}): Promise<boolean> {
     await this.app.jobs?.flush();
-    return answerOf(this.app, forgetJob(this.app.strategies, key, options));
+    return awaitQuery(this.app, forgetJob(this.app.strategies, key, options));
   }
 
   /**
@@ -286,7 +286,7 @@ export class LockService {
   ): Promise<LockState> {
     const [strategy, stored] = this.lockOf('inspect', key, options);
     if (strategy.inspect === undefined) throw unsupported('inspect', key);
-    return { ...(await answerOf(this.app, strategy.inspect(stored))), key };
+    return { ...(await awaitQuery(this.app, strategy.inspect(stored))), key };
   }
 
   /**
@@ -299,13 +299,13 @@ export class LockService {
    * @throws {LockUnavailableError} the store did not answer. The lock may have been released.
    */
   async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {
-    const isByToken = namesToken(options);
+    const isByToken = hasToken(options);
     const [strategy, stored] = this.lockOf('forceRelease', key, options);
     const releasing = isByToken
       ? strategy.forceReleaseByToken?.(stored, readToken(key, options.token))
       : strategy.forceRelease?.(stored);
     if (releasing === undefined) throw isByToken ? tokensUnchecked(key) : unsupported('forceRelease', key);
-    return answerOf(this.app, releasing);
+    return awaitQuery(this.app, releasing);
   }
 
   private lockOf(method: string, key: string, given: ForceReleaseOptions): [LockStrategy, stored: string] {
@@ -329,7 +329,7 @@ function unsupported(method: string, key: string): LockConfigurationError {
  * Awaits a query to the store that takes no lock, such as `inspect`. During the shutdown, a closed store fails like one that is down. Its
  * error is then replaced, because it would blame a healthy server.
  */
-async function answerOf<T>({ runtime }: Partial<LockServiceParts>, query: Promise<T>): Promise<T> {
+async function awaitQuery<T>({ runtime }: Partial<LockServiceParts>, query: Promise<T>): Promise<T> {
   try {
     return await query;
   } catch (error) {

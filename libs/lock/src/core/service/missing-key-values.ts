@@ -6,7 +6,8 @@ import type { CallSpec } from '../call/call-spec.js';
  * Matches a key whose value is missing: an unfilled placeholder such as `<id>`, or what a template literal makes of a missing value, such
  * as `undefined`. `null` is allowed, because a key such as `parent:null` may be intended.
  */
-const FORGOTTEN = /<[\p{ID_Continue}$.]+>|(?<=^|:)(?:undefined|NaN|\[object (?:Object|Promise)\])(?=:|$)/u;
+const MISSING_VALUE =
+  /<[\p{ID_Continue}$.]+>|(?<=^|:)(?:undefined|NaN|\[object (?:Object|Promise)\])(?=:|$)/u;
 
 /**
  * Checks the keys of a `LockService` call for mistakes such as `order:undefined`, which would make unrelated calls share one lock.
@@ -17,7 +18,7 @@ export function checkValues({ label, keys }: CallSpec): void {
   for (const key of keys) {
     // Keys that are no strings or too long are skipped here, because `typedKeys` throws for them later.
     if (typeof key !== 'string' || isOverlong(key)) continue;
-    const [forgotten] = FORGOTTEN.exec(key) ?? [];
+    const [forgotten] = MISSING_VALUE.exec(key) ?? [];
     if (forgotten === undefined) continue;
     const cause = forgotten.startsWith('<')
       ? 'Only decorators and the interceptor fill in placeholders. Put the value into the key yourself, as in `order:${escapeSegment(id)}`.'

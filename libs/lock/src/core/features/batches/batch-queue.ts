@@ -37,7 +37,7 @@ const MIN_RETRY_MS = 250;
 /** The waiting calls of one kind, the oldest first. */
 export class BatchQueue<Call extends BatchCandidate> {
   private readonly calls = new Set<Call>();
-  private lastAnswer: 'none' | 'answered' | 'unavailable' = 'none';
+  private lastResponse: 'none' | 'answered' | 'unavailable' = 'none';
 
   constructor(
     private readonly maxItems: number,
@@ -68,18 +68,18 @@ export class BatchQueue<Call extends BatchCandidate> {
    * call fails as busy or as unavailable.
    */
   request(now: number): StoreRequest {
-    const { lastAnswer, waitTime } = this;
-    if (lastAnswer === 'unavailable') {
+    const { lastResponse, waitTime } = this;
+    if (lastResponse === 'unavailable') {
       const left = Math.min(waitTime, Math.max(MIN_RETRY_MS, Math.ceil(this.deadline - now)));
       return { at: now, waitTime: left, outlastsCalls: false };
     }
-    const outlastsCalls = lastAnswer === 'answered' && waitTime > 0 && waitTime !== Infinity;
+    const outlastsCalls = lastResponse === 'answered' && waitTime > 0 && waitTime !== Infinity;
     return { at: now, waitTime, outlastsCalls };
   }
 
   /** Called when the store has granted the lock. Removes and returns the calls that share the run. */
   granted(): readonly Call[] {
-    this.lastAnswer = 'answered';
+    this.lastResponse = 'answered';
     return this.take(joinsRun(this.maxItems));
   }
 
@@ -89,7 +89,7 @@ export class BatchQueue<Call extends BatchCandidate> {
    */
   refused(request: StoreRequest, now: number, isUnavailable: boolean): readonly Call[] {
     const { waitTime } = this;
-    this.lastAnswer = isUnavailable ? 'unavailable' : 'answered';
+    this.lastResponse = isUnavailable ? 'unavailable' : 'answered';
     const latest = request.waitTime === waitTime ? request.at : request.at + request.waitTime - waitTime;
     // A call with `waitTime: 0` that arrived during the request gets a new request, because the store's response may be older than the
     // call.

@@ -107,11 +107,11 @@ export class SharedRun {
   /** @param inside - runs the method in its lock and transaction */
   start(inside: (method: () => Promise<readonly unknown[]>) => Promise<readonly unknown[]>): void {
     const { calls } = this;
-    const { method, self, others } = (calls.at(0) as BatchedCall).batch;
+    const { method, self, otherArgs } = (calls.at(0) as BatchedCall).batch;
     const items = calls.flatMap((call) => call.items);
     const run = async (): Promise<readonly unknown[]> => {
       for (const { batch } of calls) batch.onBegin?.();
-      return (this.results = await method.run(self, others, items));
+      return (this.results = await method.run(self, otherArgs, items));
     };
     this.outcome.resolve(inside(run));
   }

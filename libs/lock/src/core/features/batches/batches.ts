@@ -4,12 +4,12 @@ import { LockBusyError, LockShutdownError, LockUnavailableError } from '../../..
 import type { LockEvent, LockEvents, LockInstrumentation } from '../../../contracts/lock-events.js';
 import { logFailure } from '../../../utils/log-failure.js';
 import { Logger } from '../../../utils/logger.js';
-import { handled, holdThrough } from '../../execution/instrumentation-calls.js';
+import { markHandled, holdInstrumented } from '../../execution/instrumentation-calls.js';
 import type { BatchPart, CallSpec } from '../../call/call-spec.js';
 import { waitSignalOf } from '../../context/wait-signal.js';
 import type { LockExecutor } from '../../execution/lock-executor.js';
 import type { LockedCall } from '../../execution/locked-call.js';
-import { isLossHeard } from '../../diagnostics/lock-reporter.js';
+import { hasLossListener } from '../../diagnostics/lock-reporter.js';
 import { BatchQueue, kindOf, runsOf, type StoreRequest } from './batch-queue.js';
 import { BatchedCall, SharedRun } from './batched-call.js';
 import { startInEmptyContext } from '../../../utils/empty-context.js';
@@ -30,7 +30,7 @@ export interface BatchParts {
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
   /** One scheduler for each kind of call (see `kindOf`). A scheduler exists only while it has waiting calls. */
-  private readonly lines = new Map<string, Line>();
+  private readonly schedulers = new Map<string, BatchScheduler>();
 
   constructor(private readonly app: BatchParts) {}
 
@@ -41,18 +41,18 @@ export class Batches {
     const reports = executor.acquirer.report(call, options);
     const event = reports.at(0)?.event as LockEvent;
     const batched = new BatchedCall(batch, reports, signal);
-    const answer = (refusal: unknown): Promise<unknown> => {
+    const settle = (refusal: unknown): Promise<unknown> => {
       const { part } = batched;
       if (part !== undefined) return this.hold(event, part);
-      if (refusal instanceof LockBusyError) return executor.answerBusy(refusal, call, options);
+      if (refusal instanceof LockBusyError) return executor.handleBusy(refusal, call, options);
       throw refusal;
     };
-    const lineOf = (): Line => this.lineOf(call, batch, options, event);
+    const schedulerOf = (): BatchScheduler => this.schedulerOf(call, batch, options, event);
     const waiting =
       instrumentation === undefined
-        ? lineOf().join(batched)
-        : joinThrough(instrumentation, event, batched, lineOf);
-    return waiting.then(answer, answer);
+        ? schedulerOf().join(batched)
+        : joinInstrumented(instrumentation, event, batched, schedulerOf);
+    return waiting.then(settle, settle);
   }
 
   /**
@@ -62,23 +62,28 @@ export class Batches {
   private hold(event: LockEvent, part: () => Promise<unknown>): Promise<unknown> {
     const { instrumentation } = this.app;
     if (instrumentation === undefined) return part();
-    return holdThrough(instrumentation, event, part, (error) => {
+    return holdInstrumented(instrumentation, event, part, (error) => {
       const text = `hold() of the instrumentation can't refuse ${event.label}, whose batch has begun. Refuse it in wait().`;
       logFailure(this.logger, text, error);
       return part();
     });
   }
 
-  private lineOf(call: CallSpec, batch: BatchPart, options: ResolvedLockOptions, event: LockEvent): Line {
+  private schedulerOf(
+    call: CallSpec,
+    batch: BatchPart,
+    options: ResolvedLockOptions,
+    event: LockEvent,
+  ): BatchScheduler {
     const keys = call.keys.length === 1 ? call.keys : [...new Set(call.keys)].sort();
-    const kind = kindOf(batch.method, batch.self, keys, batch.others);
-    const known = this.lines.get(kind);
+    const kind = kindOf(batch.method, batch.self, keys, batch.otherArgs);
+    const known = this.schedulers.get(kind);
     if (known !== undefined) return known;
-    const line = new Line(this.app, call, options, event, batch.method.maxItems, () =>
-      this.lines.delete(kind),
+    const scheduler = new BatchScheduler(this.app, call, options, event, batch.method.maxItems, () =>
+      this.schedulers.delete(kind),
     );
-    this.lines.set(kind, line);
-    return line;
+    this.schedulers.set(kind, scheduler);
+    return scheduler;
   }
 }
 
@@ -86,24 +91,25 @@ export class Batches {
  * Queues a call through the instrumentation's `wait()`. If that hook rejects the call or times it out, the call leaves its queue, so that
  * its items don't run. Resolves to the error if there is one.
  */
-async function joinThrough(
+async function joinInstrumented(
   instrumentation: LockInstrumentation,
   event: LockEvent,
   call: BatchedCall,
-  lineOf: () => Line,
+  schedulerOf: () => BatchScheduler,
 ): Promise<unknown> {
-  let line: Line | undefined;
-  let isAnswered = false;
-  const join = (): Promise<void> => (isAnswered ? Promise.resolve() : handled((line = lineOf()).join(call)));
+  let scheduler: BatchScheduler | undefined;
+  let hasHookReturned = false;
+  const join = (): Promise<void> =>
+    hasHookReturned ? Promise.resolve() : markHandled((scheduler = schedulerOf()).join(call));
   let refusal: unknown;
   try {
     refusal = await instrumentation.wait<unknown>(event, join);
   } catch (error) {
     refusal = error;
   }
-  isAnswered = true;
+  hasHookReturned = true;
   if (call.part === undefined && !call.isRefused) {
-    line?.leave(call);
+    scheduler?.leave(call);
     call.refused(refusal);
   }
   return refusal;
@@ -113,7 +119,7 @@ async function joinThrough(
  * Does the I/O for one {@link BatchQueue}: requests the lock from the store, and starts the runs. All of that happens outside the callers'
  * async contexts.
  */
-class Line {
+class BatchScheduler {
   private readonly queue: BatchQueue<BatchedCall>;
   /** Aborts the pending lock request when the last call has left the queue. */
   private controller: AbortController | undefined;
@@ -132,7 +138,7 @@ class Line {
     private readonly onClose: () => void,
   ) {
     this.queue = new BatchQueue(maxItems, options.waitTime);
-    this.askAgain();
+    this.scheduleRequest();
   }
 
   join(call: BatchedCall): Promise<void> {
@@ -145,15 +151,15 @@ class Line {
     this.closeIfEmpty();
   }
 
-  private askAgain(): void {
-    startInEmptyContext(() => void this.ask());
+  private scheduleRequest(): void {
+    startInEmptyContext(() => void this.requestLock());
   }
 
-  private async ask(): Promise<void> {
+  private async requestLock(): Promise<void> {
     if (this.isClosed) return;
     const request = this.queue.request(performance.now());
     const { signal } = (this.controller = new AbortController());
-    if (request.outlastsCalls) this.watchTime(request);
+    if (request.outlastsCalls) this.scheduleExpiry(request);
     let locked: LockedCall;
     try {
       const options = { ...this.options, waitTime: request.waitTime };
@@ -170,10 +176,11 @@ class Line {
     const { app } = this;
     const calls = this.queue.granted();
     const run = new SharedRun(calls);
-    this.answered();
+    this.afterResponse();
     locked.markAcquired();
     // Each call of the run adds a listener to the lock's signals, and Node warns of more than ten listeners.
-    for (const hold of locked.holds) if (isLossHeard(app.events, hold)) setMaxListeners(0, ...hold.signals);
+    for (const hold of locked.holds)
+      if (hasLossListener(app.events, hold)) setMaxListeners(0, ...hold.signals);
     for (const call of calls) call.taken(locked.holds);
     locked.holds.forEach((hold, index) => {
       hold.listener = { ended: (failure) => calls.forEach((call) => call.ended(index, failure)) };
@@ -190,7 +197,7 @@ class Line {
         ? this.queue.take(() => true)
         : this.queue.refused(request, performance.now(), isUnavailable);
     for (const call of calls) call.stopListening();
-    this.answered();
+    this.afterResponse();
     if (isUnavailable && this.options.whenUnavailable === 'run')
       for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
     for (const [index, call] of calls.entries()) {
@@ -210,24 +217,24 @@ class Line {
   /**
    * Closes the queue or schedules its next request. This must happen before any listener or method runs, because those may add new calls.
    */
-  private answered(): void {
+  private afterResponse(): void {
     clearTimeout(this.timer);
     this.controller = undefined;
     this.closeIfEmpty();
-    if (!this.isClosed) this.askAgain();
+    if (!this.isClosed) this.scheduleRequest();
   }
 
   /**
    * Starts a timer that rejects each call at the end of its own `waitTime`, for the calls that would time out before the shared request
    * does.
    */
-  private watchTime(request: StoreRequest): void {
+  private scheduleExpiry(request: StoreRequest): void {
     const { queue, controller } = this;
     const expire = (): void => {
       if (this.controller !== controller) return;
       const calls = queue.expired(request, performance.now());
       for (const call of calls) call.stopListening();
-      if (queue.hasCallsBefore(request)) this.watchTime(request);
+      if (queue.hasCallsBefore(request)) this.scheduleExpiry(request);
       this.closeIfEmpty();
       for (const call of calls) call.refused(this.busy(call));
     };

@@ -12,6 +12,6 @@ describe('an event in a full heap', () => {
     jest.spyOn(FreeHeap.prototype, 'usedShare').mockReturnValue(1);
     const backlog = new Backlog(defaults);
     for (let waiting = 0; waiting < 20; waiting += 1) backlog.count(event('mail:aB'), 'enough', 1);
-    expect(backlog.roomFor(event('mail:Ab'))).toBe(room);
+    expect(backlog.admissionFor(event('mail:Ab'))).toBe(room);
   });
 });

@@ -18,7 +18,7 @@
  */
 import type { LockOptions } from '../../../contracts/options/lock-options.js';
 import { storedKey } from '../../../contracts/keys/stored-key.js';
-import { FILLING, FreeHeap, FULL } from '../../execution/free-heap.js';
+import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/free-heap.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
 /** The size of the reserve for brokers' handlers, in events per MB of the heap limit. A waiting event takes about 12 KB. */
@@ -41,7 +41,7 @@ const MIN_MEASURED_EVENTS = 20;
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
 
-export type Room = 'enough' | 'one try' | 'none';
+export type Admission = 'enough' | 'one try' | 'none';
 
 export class Backlog {
   size = 0;
@@ -56,25 +56,25 @@ export class Backlog {
 
   constructor(private readonly defaults: LockOptions | undefined) {}
 
-  count(call: CallSpec, room: Room, change: 1 | -1): void {
+  count(call: CallSpec, admission: Admission, change: 1 | -1): void {
     const { label, eventSource } = call;
     for (const key of this.keysOf(call)) {
       const count = (this.ofKeys.get(key) ?? 0) + change;
       if (count === 0) this.ofKeys.delete(key);
       else this.ofKeys.set(key, count);
     }
-    if (room === 'one try') this.tries += change;
+    if (admission === 'one try') this.tries += change;
     this.size += change;
     if (eventSource === 'broker') this.ofBrokers.set(label, (this.ofBrokers.get(label) ?? 0) + change);
-    if (this.size < MIN_MEASURED_EVENTS) this.heap.forget();
+    if (this.size < MIN_MEASURED_EVENTS) this.heap.reset();
   }
 
-  roomFor(call: CallSpec): Room {
+  admissionFor(call: CallSpec): Admission {
     const { size, ofBrokers } = this;
     const share = size < MIN_MEASURED_EVENTS ? 0 : this.heap.usedShare();
-    if (share < FILLING) this.before = { size, ofBrokers: new Map(ofBrokers) };
+    if (share < FILLING_SHARE) this.before = { size, ofBrokers: new Map(ofBrokers) };
     const grants = (this.ofKeys.size * MB_PER_GRANT) / this.heap.size;
-    const isFull = share > FULL || share + grants > FULL_WITH_GRANTS;
+    const isFull = share > FULL_SHARE || share + grants > FULL_WITH_GRANTS;
     if (!isFull || (call.eventSource === 'broker' && this.hasReserve(call.label))) return 'enough';
     return this.tries < MAX_TRIES && !this.keysOf(call).some((key) => this.ofKeys.has(key))
       ? 'one try'

@@ -7,7 +7,7 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockShutdownError } from '../../../contracts/lock-error.js';
-import { mayPass } from './event-waits.js';
+import { isTransient } from './event-waits.js';
 
 /** The metadata key of `@Processor` from `@nestjs/bullmq`. It is set on the class, whose method `process` gets a job and its token. */
 const PROCESSOR = 'bullmq:processor_metadata';
@@ -51,7 +51,7 @@ export function processJob(
   let hasBegun = false;
   return call(() => (hasBegun = true)).catch(async (refusal: Error) => {
     const job = Object(given) as QueueJob;
-    const isPassing = mayPass(refusal) || refusal instanceof LockShutdownError;
+    const isPassing = isTransient(refusal) || refusal instanceof LockShutdownError;
     // A worker always passes a token. Without one, the application has called `process` itself, and gets the error.
     if (hasBegun || !isPassing || typeof token !== 'string') throw refusal;
     const isOrdered = job.moveToWait !== undefined && concurrencyOf(host) === 1;

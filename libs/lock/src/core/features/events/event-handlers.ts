@@ -81,7 +81,7 @@ export function eventSourceOf(prototype: object, propertyKey: string | symbol): 
  * Returns a function that applies {@link eventSourceOf} to each call of a method. The metadata is read at the first call, because the
  * decorators above `@DistributedLock` have not run yet when the lock decorator runs.
  */
-export function eventTestOf(
+export function eventSourceDetectorOf(
   propertyKey: string | symbol,
 ): (self: object, args: readonly unknown[]) => EventSource | undefined {
   const byPrototype = new WeakMap<object, EventSource | false>();

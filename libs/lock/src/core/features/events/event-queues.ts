@@ -40,7 +40,7 @@ interface Parked {
   readonly wake: (instruction: Instruction) => void;
 }
 
-interface PausedLine {
+interface PausedQueue {
   failure: Error;
   readonly parked: Set<Parked>;
   isOpening: boolean;
@@ -49,7 +49,7 @@ interface PausedLine {
 export class EventQueues {
   private readonly attempts = new Map<string, Set<Attempt>>();
   /** The paused queues by key. The first queue in the map sends the next probe. */
-  private readonly paused = new Map<string, PausedLine>();
+  private readonly paused = new Map<string, PausedQueue>();
   /** The parked events of the queues that are opening, with the oldest last. */
   private toWake: Parked[] = [];
   private timer: NodeJS.Timeout | undefined;
@@ -83,13 +83,13 @@ export class EventQueues {
    * the instruction 'probe', the caller must call {@link probed}.
    */
   park(wait: EventWait, endsAt: number): Promise<Instruction> | undefined {
-    const line = this.paused.get(wait.key);
-    return line && new Promise((wake) => line.parked.add({ wait, endsAt, wake }));
+    const queue = this.paused.get(wait.key);
+    return queue && new Promise((wake) => queue.parked.add({ wait, endsAt, wake }));
   }
 
-  probed(isAnswered: boolean): void {
+  probed(hasResponded: boolean): void {
     this.isProbing = false;
-    if (isAnswered) this.open();
+    if (hasResponded) this.open();
     else this.planProbe();
   }
 
@@ -122,9 +122,9 @@ export class EventQueues {
 
   private wakeSome(): void {
     for (const event of this.toWake.splice(-MAX_WAKES).reverse()) {
-      const line = this.paused.get(event.wait.key);
-      if (line?.isOpening !== true || !line.parked.delete(event)) continue;
-      if (line.parked.size === 0) this.paused.delete(event.wait.key);
+      const queue = this.paused.get(event.wait.key);
+      if (queue?.isOpening !== true || !queue.parked.delete(event)) continue;
+      if (queue.parked.size === 0) this.paused.delete(event.wait.key);
       event.wake('ask');
     }
     // More events may have been parked in the opening queues meanwhile.

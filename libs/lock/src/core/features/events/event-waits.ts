@@ -29,7 +29,7 @@ import type { LockRequest, StrategyLease } from '../../../contracts/lock-strateg
 import { Logger } from '../../../utils/logger.js';
 import type { LockStrategyProvider } from '../../execution/lock-strategy.provider.js';
 import type { KeyRequest, EventWait, CallSpec } from '../../call/call-spec.js';
-import { Backlog, type Room } from './backlog.js';
+import { Backlog, type Admission } from './backlog.js';
 import { DropLog } from './drop-log.js';
 import { EventQueues } from './event-queues.js';
 
@@ -66,7 +66,7 @@ export class EventWaits {
   /** Set by the shutdown. Events that arrive after this time are treated as ordinary calls. */
   acceptsUntil = Infinity;
   /** The queues of each strategy, by the strategy's name. */
-  private readonly lines = new Map<string, EventQueues>();
+  private readonly queues = new Map<string, EventQueues>();
   private lastOrder = 0;
   private warnedAt = -Infinity;
   /** Set by the shutdown. In-process events, such as those of `@OnEvent`, that arrived before this time have been dropped. */
@@ -90,35 +90,35 @@ export class EventWaits {
     const wait = this.waitOf(call);
     let hasBegun = false;
     /** Whether the backlog lets the event wait, try once, or neither. Undefined while the event is treated as an ordinary call. */
-    let room: Room | undefined;
+    let admission: Admission | undefined;
     const begin = (): void => {
-      if (room !== undefined && !hasBegun) this.backlog.count(call, room, -1);
+      if (admission !== undefined && !hasBegun) this.backlog.count(call, admission, -1);
       hasBegun = true;
-      this.linesOf(wait).noteSuccess();
+      this.queuesOf(wait).noteSuccess();
     };
     // An un-awaited event that was emitted inside a lock begins as an ordinary call. That outer lock may end during the first attempt, so
     // each attempt checks again whether the event may join the backlog.
     const mayJoin = (): boolean =>
-      room === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
+      admission === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
-      if (mayJoin()) room = this.backlog.roomFor(call);
-      if (room) this.backlog.count(call, room, 1);
+      if (mayJoin()) admission = this.backlog.admissionFor(call);
+      if (admission) this.backlog.count(call, admission, 1);
       try {
-        if (room === 'none') throw noRoom(wait);
-        if (room === 'one try') return await runner.attempt(this.asOneTry(call, wait), begin);
-        return await runner.attempt(room ? withWait(call, wait, this.maxWait, now) : call, begin);
+        if (admission === 'none') throw noRoom(wait);
+        if (admission === 'one try') return await runner.attempt(this.asOneTry(call, wait), begin);
+        return await runner.attempt(admission ? withWait(call, wait, this.maxWait, now) : call, begin);
       } catch (error) {
         if (hasBegun) throw error;
-        const mayWait = wait.isPatient && (room === 'enough' || mayJoin());
-        if (mayWait && this.asksAgain(wait, error, wait.since + this.maxWait)) {
-          if (room) this.pause(wait, error);
+        const mayWait = wait.isPatient && (admission === 'enough' || mayJoin());
+        if (mayWait && this.shouldRetry(wait, error, wait.since + this.maxWait)) {
+          if (admission) this.pause(wait, error);
           continue;
         }
         if (error instanceof LockError && !(error instanceof LockConfigurationError))
-          this.drops.add(call, reasonOf(error, wait, room), error);
+          this.drops.add(call, reasonOf(error, wait, admission), error);
         throw error;
       } finally {
-        if (room && !hasBegun) this.backlog.count(call, room, -1);
+        if (admission && !hasBegun) this.backlog.count(call, admission, -1);
       }
     }
   }
@@ -132,16 +132,16 @@ export class EventWaits {
    * With `redisLock()`, the queue in Redis keeps a key's events in order across processes. An event that retries after an error of Redis
    * can lose its position there.
    */
-  async ask(
+  async acquire(
     wait: EventWait,
     { request, event }: KeyRequest,
-    ask: (request: LockRequest) => Promise<StrategyLease>,
+    send: (request: LockRequest) => Promise<StrategyLease>,
   ): Promise<StrategyLease> {
     const { key, isPatient } = wait;
     const maxOutage = isPatient ? this.maxOutage : undefined;
-    const lines = this.linesOf(wait);
+    const queues = this.queuesOf(wait);
     const endsAt = performance.now() + request.waitTime;
-    let parked = isPatient ? lines.park(wait, endsAt) : undefined;
+    let parked = isPatient ? queues.park(wait, endsAt) : undefined;
     for (let isFirst = true; ; isFirst = false) {
       const instruction = parked === undefined ? 'ask' : await parked;
       if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
@@ -151,27 +151,27 @@ export class EventWaits {
       const attempt = { wait, controller: new AbortController() };
       const own = attempt.controller.signal;
       const signal = request.signal === undefined ? own : AbortSignal.any([request.signal, own]);
-      let isAnswered = true;
-      lines.add(key, attempt);
+      let hasResponded = true;
+      queues.add(key, attempt);
       try {
         const waitTime = isProbe ? 0 : Math.min(Math.max(0, left), maxOutage ?? Infinity);
-        return await ask({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
+        return await send({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
         // With the default `whenUnavailable: 'run'`, the executor catches this error and runs the method without its lock. If this request
         // was a probe, it counts as a response, so that the parked events retry and run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
-        isAnswered = !own.aborted && !(error instanceof LockUnavailableError);
+        hasResponded = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
-          if (!this.asksAgain(wait, error, endsAt)) throw error;
+          if (!this.shouldRetry(wait, error, endsAt)) throw error;
           if (isPatient) this.pause(wait, error);
         }
-        parked = isPatient ? lines.park(wait, endsAt) : undefined;
+        parked = isPatient ? queues.park(wait, endsAt) : undefined;
       } finally {
-        lines.delete(key, attempt);
+        queues.delete(key, attempt);
         // The probe is reported in a later microtask, once this event awaits its next instruction. Otherwise the later events of its queue
         // would wake first.
-        if (isProbe) void Promise.resolve().then(() => lines.probed(isAnswered));
+        if (isProbe) void Promise.resolve().then(() => queues.probed(hasResponded));
       }
     }
   }
@@ -183,14 +183,14 @@ export class EventWaits {
   }
 
   /** Called by the shutdown. Drops the waiting in-process events, such as those of `@OnEvent`, that arrived before `until`. */
-  dropOwn(until: number): void {
+  dropInProcessEvents(until: number): void {
     this.droppedUntil = until;
     this.interrupt();
   }
 
   private interrupt(): void {
     const reason = new LockShutdownError('The application is shutting down.');
-    for (const lines of this.lines.values()) lines.interrupt(reason, (wait) => this.isOver(wait));
+    for (const queues of this.queues.values()) queues.interrupt(reason, (wait) => this.isOver(wait));
   }
 
   private isOver({ source, since }: EventWait): boolean {
@@ -222,14 +222,14 @@ export class EventWaits {
     return { ...call, options, batch: undefined, wait: { ...wait, isPatient: false } };
   }
 
-  private linesOf({ strategy }: EventWait): EventQueues {
-    return this.lines.getOrInsertComputed(strategy, () => new EventQueues());
+  private queuesOf({ strategy }: EventWait): EventQueues {
+    return this.queues.getOrInsertComputed(strategy, () => new EventQueues());
   }
 
-  private asksAgain(wait: EventWait, error: unknown, endsAt: number): error is Error {
+  private shouldRetry(wait: EventWait, error: unknown, endsAt: number): error is Error {
     if (this.isOver(wait)) return false;
     if (!(error instanceof LockShutdownError))
-      return wait.isPatient && mayPass(error) && endsAt - performance.now() > MIN_RETRY_MS;
+      return wait.isPatient && isTransient(error) && endsAt - performance.now() > MIN_RETRY_MS;
     // The shutdown's `rejectWaiters` rejects all waiters, but is meant only for ordinary calls, so an event retries once. A second
     // `LockShutdownError` means that the strategy has closed.
     const isFirst = !wait.wasRejected;
@@ -238,7 +238,7 @@ export class EventWaits {
   }
 
   private pause(wait: EventWait, failure: Error): void {
-    this.linesOf(wait).pause(wait.key, wait.order, failure);
+    this.queuesOf(wait).pause(wait.key, wait.order, failure);
     const now = performance.now();
     if (!(failure instanceof LockUnavailableError) || now < this.warnedAt + WARNING_INTERVAL_MS) return;
     this.warnedAt = now;
@@ -265,10 +265,11 @@ function noRoom({ key, strategy }: EventWait): LockError {
   );
 }
 
-function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undefined): string {
+function reasonOf(error: LockError, { isPatient }: EventWait, admission: Admission | undefined): string {
   if (error instanceof LockShutdownError) return 'the application shuts down';
-  if (room === 'none' || (room === 'one try' && (isFinalRefusal(error) || mayPass(error)))) return NO_ROOM;
-  return room && isPatient && mayPass(error)
+  if (admission === 'none' || (admission === 'one try' && (isFinalRefusal(error) || isTransient(error))))
+    return NO_ROOM;
+  return admission && isPatient && isTransient(error)
     ? 'it got no lock in ten minutes'
     : `it got no lock (${error.code})`;
 }
@@ -278,7 +279,7 @@ function reasonOf(error: LockError, { isPatient }: EventWait, room: Room | undef
  *
  * A configuration error, such as a missing table, is not transient, so it fails the event at once.
  */
-export function mayPass(error: unknown): boolean {
+export function isTransient(error: unknown): boolean {
   const kinds = [LockBusyError, LockUnavailableError, LockLostError, StaleLockError];
   return kinds.some((kind) => error instanceof kind) && !isFinalRefusal(error);
 }

@@ -73,7 +73,7 @@ function frameOfSender(): Frame | undefined {
  * If a listener's call needs a key that the event's sender holds, returns a promise that resolves when the call may proceed. Returns
  * undefined if the call may proceed at once, or is not made by a listener.
  */
-export function afterSender(
+export function waitForSender(
   call: LockedCall,
   strategyOf: (typed: string) => LockStrategy,
   coordinator: Coordinator,
@@ -91,8 +91,8 @@ export function afterSender(
     if (own.some((node) => node === lender?.owner)) continue;
     // The call waits for the innermost blocking sender only. It then comes here again, and finds the senders further out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
-      const keeper = blockingSenderAt(frame, strategy, key, given);
-      if (keeper !== undefined) return waitFor(keeper, call, typed, own);
+      const blocker = blockingSenderAt(frame, strategy, key, given);
+      if (blocker !== undefined) return waitFor(blocker, call, typed, own);
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
       // If the event or the arguments contain this transaction, the listener wants to use it. The search stops here, because the
       // transaction would be over by the time a method further out ends.
@@ -159,7 +159,7 @@ function blockingSenderAt(
  * @param own - the listener's own calls and savepoints, which the sender may need
  */
 function waitFor(
-  keeper: BlockingSender,
+  blocker: BlockingSender,
   { label, options }: LockedCall,
   key: string,
   own: readonly TreeNode[],
@@ -167,15 +167,15 @@ function waitFor(
   const limit = Math.min(Math.max(MAX_STANDSTILL_MS, options.waitTime), LONGEST_TIMER);
   const timer = setTimeout(() => {
     const message =
-      `${keeper.node.label ?? 'A transaction'} fails: it has emitted an event, whose listener has waited ${Math.round(limit / 1_000)} s for its ` +
+      `${blocker.node.label ?? 'A transaction'} fails: it has emitted an event, whose listener has waited ${Math.round(limit / 1_000)} s for its ` +
       `key "${key}" in ${label}. If it needs that listener's result, write await emitAsync(…), and remove the options async and ` +
       'nextTick from @OnEvent. The listener must await or return its call. If the sender is only slow, emit in afterCommit().';
     new Logger('DistributedLock').error(message);
-    keeper.fail(new LockConfigurationError(message, { key }));
+    blocker.fail(new LockConfigurationError(message, { key }));
   }, limit);
-  const wait = { blockers: () => [keeper.node] };
+  const wait = { blockers: () => [blocker.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
-  void keeper.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
+  void blocker.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
   // The empty `outsideLocks()` makes MikroORM forget the sender's committed transaction, which would reject the listener's queries.
-  return keeper.end.then(() => outsideLocks(() => undefined));
+  return blocker.end.then(() => outsideLocks(() => undefined));
 }

@@ -34,7 +34,7 @@ export async function watchCalls(watcher: CallWatcher, work: () => unknown): Pro
 }
 
 /** Makes a locked call through `run`, and notifies the watcher in the async context if that watcher is for this method. */
-export function watched<T>(
+export function runWatched<T>(
   call: CallSpec,
   work: () => Promise<T>,
   run: (call: CallSpec, work: () => Promise<T>) => Promise<T>,

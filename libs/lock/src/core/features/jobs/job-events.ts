@@ -3,7 +3,7 @@ import { overdueAt } from './job-status.js';
 import {
   dueOf,
   isAlive,
-  later,
+  laterOf,
   type Clocks,
   type JobName,
   type StoredJob,
@@ -17,10 +17,10 @@ const KEEP_MS = 30 * 24 * 3_600_000;
 /**
  * During a rolling deployment, old servers may still run a job for this long after a new server has changed its schedule or disabled it.
  */
-const ROLL_OUT_MS = 600_000;
+const ROLLOUT_MS = 600_000;
 
 /** The maximum number of active runs in a record: the run that holds the key, and the runs that wait for it. */
-const MAX_LIVING_RUNS = 4;
+const MAX_ACTIVE_RUNS = 4;
 
 /**
  * What a process reports about a job:
@@ -128,18 +128,18 @@ function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
     ...job,
     stoppedAt: undefined,
     isDisabled: undefined,
-    due: isExcused ? later(due, next) : job.due,
+    due: isExcused ? laterOf(due, next) : job.due,
     usedUntil: hasPassedTicks ? Math.max(job.usedUntil, at) : job.usedUntil,
   };
 }
 
 /** Updates a record after a scheduled run, which proves that a server still fires the job, and shows that server's schedule. */
 function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: StoredRun): StoredJob {
-  const job = startedAt > old.since + ROLL_OUT_MS ? rescheduled(old, event) : old;
+  const job = startedAt > old.since + ROLLOUT_MS ? rescheduled(old, event) : old;
   if (job.schedule !== event.job.schedule) return job;
   const used = { ...job, usedUntil: Math.max(job.usedUntil, tick) };
   const { stoppedAt, isDisabled, isMixed } = job;
-  if (stoppedAt === undefined || startedAt <= stoppedAt + (isDisabled ? ROLL_OUT_MS : 0)) return used;
+  if (stoppedAt === undefined || startedAt <= stoppedAt + (isDisabled ? ROLLOUT_MS : 0)) return used;
   return { ...used, stoppedAt: undefined, isDisabled: undefined, isMixed: isMixed || isDisabled };
 }
 
@@ -150,13 +150,13 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
     (one, other) => one.tick - other.tick,
   );
   const ended = all.findLast((each) => !isAlive(each, now));
-  const living = all.filter((each) => isAlive(each, now)).slice(0, MAX_LIVING_RUNS);
+  const active = all.filter((each) => isAlive(each, now)).slice(0, MAX_ACTIVE_RUNS);
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
     // Only ended runs move `due`, because an active run may still be waiting for the key, and be skipped.
-    due: all.reduce((due, each) => (isAlive(each, now) ? due : later(due, each.next)), job.due),
-    runs: all.filter((each) => each === ended || living.includes(each)),
+    due: all.reduce((due, each) => (isAlive(each, now) ? due : laterOf(due, each.next)), job.due),
+    runs: all.filter((each) => each === ended || active.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
   };
 }
@@ -165,5 +165,5 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
 function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const runs = job.runs.filter(({ id }) => id !== run.id);
   const isServed = runs.some((other) => isAlive(other, now));
-  return { ...job, runs, due: isServed ? later(job.due, run.next) : job.due };
+  return { ...job, runs, due: isServed ? laterOf(job.due, run.next) : job.due };
 }

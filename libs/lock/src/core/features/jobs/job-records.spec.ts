@@ -15,8 +15,8 @@ function run(hour: number, outcome: StoredRun['outcome']): JobFact {
   const tick = hour * HOUR;
   const server = { host: 'a', pid: 1 };
   const endedAt = outcome === 'running' ? undefined : tick + 1;
-  const facts = { id: `run ${hour}`, tick, server, startedAt: tick, endedAt, outcome, next: due(hour + 1) };
-  return { kind: 'run', run: facts, ttl: TTL };
+  const stored = { id: `run ${hour}`, tick, server, startedAt: tick, endedAt, outcome, next: due(hour + 1) };
+  return { kind: 'run', run: stored, ttl: TTL };
 }
 
 /** @param ahead - by how much the writer's clock is ahead of the store's */
@@ -40,8 +40,8 @@ function ordersOf<T>(items: readonly T[]): T[][] {
 
 describe('the record of a job', () => {
   it('is the same when events come in any order, and twice', () => {
-    const facts = [run(1, 'running'), run(1, 'succeeded'), run(2, 'running'), run(2, 'failed')];
-    for (const order of ordersOf(facts)) {
+    const payloads = [run(1, 'running'), run(1, 'succeeded'), run(2, 'running'), run(2, 'failed')];
+    for (const order of ordersOf(payloads)) {
       const jobs = [...order, ...order].reduce((old, fact) => tell(old, fact, 2 * HOUR + 5), scheduled);
 
       expect(read(jobs, 2 * HOUR + 5)).toMatchObject({
@@ -74,7 +74,7 @@ describe('the record of a job', () => {
     expect([isMissed(job, due(1)), isMissed(job, due(2))]).toEqual([false, true]);
   });
 
-  it('shows the living run when the server of a waiting tick dies', () => {
+  it('shows the active run when the server of a waiting tick dies', () => {
     const waiting = tell(scheduled, run(2, 'running'), 2 * HOUR);
     const jobs = tell(waiting, run(1, 'running'), 2 * HOUR + TTL - 1);
 

@@ -103,7 +103,7 @@ export async function listJobs(
 ): Promise<readonly JobRecord[]> {
   checkKnownOptions('jobs', options, { strategy: true }, '');
   const lists = await Promise.all(
-    keepers(strategies, options).map(async ({ name, store }) => {
+    jobStoresOf(strategies, options).map(async ({ name, store }) => {
       const texts = (await store.list()).map(parse);
       return texts.flatMap((text) =>
         text.jobs.map((job) => ({
@@ -139,7 +139,7 @@ export async function forgetJob(
   checkKnownOptions('forgetJob', options, { strategy: true, label: true }, '');
   const isKept = ({ label }: StoredJob): boolean => options.label !== undefined && label !== options.label;
   let wasThere = false;
-  for (const { store } of keepers(strategies, options)) {
+  for (const { store } of jobStoresOf(strategies, options)) {
     for (const text of (await store.list()).map(parse)) {
       if (text.key !== key || text.jobs.every(isKept)) continue;
       await changeText(store, text, (jobs) => jobs.filter(isKept));
@@ -149,7 +149,7 @@ export async function forgetJob(
   return wasThere;
 }
 
-function keepers(
+function jobStoresOf(
   strategies: Strategies,
   { strategy: wanted }: JobListOptions,
 ): readonly { readonly name: string; readonly store: JobStore }[] {

@@ -25,20 +25,20 @@ function awaitedTick(job: StoredJob): Due | null {
  * process may be wrong. But if the reader's clock is further ahead than any server's may be, the store's clock must have fallen behind, and
  * the reader's clock sets a lower bound.
  */
-function timeOf({ skew }: StoredJob, now: Clocks): number {
+function serverTimeOf({ skew }: StoredJob, now: Clocks): number {
   return Math.max(now.store - skew, now.own - MAX_CLOCK_ERROR_MS);
 }
 
 /** Milliseconds until the record expires. */
 export function lifeLeft(job: StoredJob, now: Clocks): number {
-  return job.keepUntil - timeOf(job, now);
+  return job.keepUntil - serverTimeOf(job, now);
 }
 
 function isOverdue(job: StoredJob, now: Clocks): boolean {
   const due = awaitedTick(job);
-  const living = job.runs.filter((run) => isAlive(run, now));
-  if (living.length > 0) return living.some((run) => timeOf(job, now) > (run.overdueAt ?? Infinity));
-  return due !== null && timeOf(job, now) > overdueAt(due);
+  const active = job.runs.filter((run) => isAlive(run, now));
+  if (active.length > 0) return active.some((run) => serverTimeOf(job, now) > (run.overdueAt ?? Infinity));
+  return due !== null && serverTimeOf(job, now) > overdueAt(due);
 }
 
 /** Whether the record shows that a tick was missed, and so may be caught up. The option `catchUp` and the claim decide whether it is. */
@@ -62,7 +62,7 @@ export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
     label,
     strategy,
     schedule,
-    ...verdictOf(lastRun, before && runOf(before, now), isOverdue(job, now)),
+    ...statusOf(lastRun, before && runOf(before, now), isOverdue(job, now)),
     lastRun,
     lastSuccess: lastSuccess && runOf(lastSuccess, now),
     nextDueAt: due === null ? undefined : new Date(due.at),
@@ -74,7 +74,7 @@ export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
  * The status of a job. While a run is in progress, the run before it still decides. Otherwise a job that always fails would look fine for
  * most of the time.
  */
-function verdictOf(
+function statusOf(
   last: JobRun | undefined,
   before: JobRun | undefined,
   isLate: boolean,

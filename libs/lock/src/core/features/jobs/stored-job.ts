@@ -77,14 +77,14 @@ export function isAlive({ outcome, aliveUntil = 0 }: StoredRun, now: Clocks): bo
 }
 
 /** The later of two ticks. Null means that the schedule has ended, so it is later than every tick. */
-export function later(one: Due | null, other: Due | null | undefined): Due | null {
+export function laterOf(one: Due | null, other: Due | null | undefined): Due | null {
   if (other === undefined) return one;
   return one === null || other === null ? null : other.at > one.at ? other : one;
 }
 
 /** The first tick of a job that has not run yet. Null if the schedule has no further tick. */
 export function dueOf({ due, runs }: Pick<StoredJob, 'due' | 'runs'>): Due | null {
-  return runs.reduce((latest, { next }) => later(latest, next), due);
+  return runs.reduce((latest, { next }) => laterOf(latest, next), due);
 }
 
 /** Whether a value from the store is a record. Fields that a later release has added don't matter. */
