@@ -1,4 +1,4 @@
-/** Finds the set-ups in which a locked call can't reach the entity manager that a service has, and so doesn't flush its changes. */
+/** Detects MikroORM setups in which a locked call can't reach the entity manager that a service uses, and so wouldn't flush its changes. */
 import { Scope } from '@nestjs/common';
 import { HttpAdapterHost, type ModulesContainer } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -12,10 +12,10 @@ interface ModuleOptions {
 }
 
 /**
- * Makes the ORM's data layer refuse the calls that would lose changes.
+ * Makes the ORM's data layer throw for each call that would lose changes.
  *
- * @param isUsed - whether a locked method has a transaction
- * @throws {LockConfigurationError} it is used, and all its calls would be refused.
+ * @param isUsed - whether any locked method has a transaction
+ * @throws {LockConfigurationError} a locked method has a transaction, and all of its calls would throw.
  */
 export function checkSetUp(
   modules: ModulesContainer,
@@ -25,7 +25,7 @@ export function checkSetUp(
 ): void {
   const providers = [...modules.values()].map((module) => [...module.providers.values()]);
   const instances = providers.flat().map(({ instance }): unknown => instance);
-  // `MikroOrmModule` has the ORM, its entity managers and its options in one module.
+  // `MikroOrmModule` provides the ORM, its entity managers and its options in the same module.
   const beside = providers.find((each) => each.some(({ instance }) => instance === orm)) ?? [];
   const options = beside.find(({ token }) => String(token) === OPTIONS_TOKEN)?.instance as
     | ModuleOptions
@@ -35,7 +35,7 @@ export function checkSetUp(
   const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
   const hasFork =
     (isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm));
-  // Only a call shows whether it has a request context, and a seed script may make none.
+  // Only a call can show whether it has a request context. A seed script, for example, may create none.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
     if (hasFork) throw new LockConfigurationError(FIXED_FORK);
@@ -45,12 +45,12 @@ export function checkSetUp(
   if (isUsed && hasFork) source.checkCall();
 }
 
-/** Whether it is an entity manager of the ORM that doesn't follow the context. */
+/** Whether a provider is a fork of the ORM's entity manager that ignores the request context, and so stays outside a call's transaction. */
 function isFork(instance: unknown, { em }: MikroOrm): boolean {
   if (!isManager(instance) || instance.getConnection() !== em.getConnection()) return false;
   // The provider may be a proxy of the ORM's own entity manager.
   if (instance === em || Reflect.get(instance, 'global') === true) return false;
-  // MikroORM 7 keeps it private. A fork of the ORM's own entity manager doesn't follow the context by default.
+  // MikroORM 7 declares `useContext` as private. By default, a fork of the ORM's own entity manager ignores the context.
   return Reflect.get(instance, 'useContext') !== true;
 }
 

@@ -1,4 +1,7 @@
-/** Finds the ORMs and clients other than TypeORM among the providers. Call these functions after the data layers are made. */
+/**
+ * At startup, patches and checks the ORMs and database clients among the providers, other than TypeORM. Call these functions after the data
+ * layers have been created.
+ */
 import type { ModulesContainer } from '@nestjs/core';
 import { transactionOf } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -11,19 +14,22 @@ import { layerSourceOf } from '../../transactions/layers/layer-observer.js';
 import type { LockModuleOptions } from '../setup/lock-module-options.js';
 import { checkSetUp } from './mikro-orm-check.js';
 
-/** Makes their statements pass the guards, and a lock inside their transactions last until the commit. */
+/** Patches the clients, so that their statements pass the guards, and a lock inside one of their transactions lasts until the commit. */
 export function watchOtherOrms(modules: ModulesContainer, { integrations }: LockModuleOptions): void {
   for (const instance of instancesOf(modules)) watchClientsOf(instance, integrations);
 }
 
 export interface OrmFindings {
-  /** For the log. */
+  /** Lines for the startup log. */
   readonly notes: readonly string[];
-  /** Set if a lock needs the option `transaction`: the rest of a sentence that begins with its name. */
+  /**
+   * Set if every lock must have the option `transaction`, as with MikroORM. This is the error's message, without the method's name at its
+   * start.
+   */
   readonly whyChoose: string | undefined;
 }
 
-/** @throws {LockConfigurationError} a locked method could lose updates, or announce rows before their commit. */
+/** @throws {LockConfigurationError} a locked method could lose updates, or announce rows before they are committed. */
 export function checkOtherOrms(
   modules: ModulesContainer,
   { integrations, defaults }: LockModuleOptions,

@@ -6,7 +6,8 @@ import type { LockStrategyProvider } from '../../core/execution/lock-strategy.pr
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 
 /**
- * Returns warnings about keys that can never name a row of their mapped resource. No error, because the other methods work.
+ * With `typeormLock()`, a resource can be mapped to an entity, so that its keys lock rows. This returns warnings about keys of such a
+ * resource that can never name a row. These are no errors, because the application's other methods still work.
  *
  * @throws {LockConfigurationError} as {@link checkRowHold}.
  */

@@ -1,21 +1,22 @@
 /**
- * When the start checks the tables.
+ * Gives the application's migrations time to create the library's tables.
  *
- * A migration may run in any module's `onModuleInit`. Locked calls fail until the table exists, and the start fails if it is still missing
- * after those hooks.
+ * A migration may run in any module's `onModuleInit`. Locked calls fail until the table exists, but the startup fails only if the table is
+ * still missing after all those hooks.
  */
 import { isTableError } from '../../contracts/internal/table-errors.js';
 
 type Check = () => Promise<void> | void;
 
 /**
- * The checks of one application's start that have missed a table. They run in `onModuleInit` of `LockModule`, which is before most
- * hooks of the application. One of those may migrate, so they run again before the first `onApplicationBootstrap`.
+ * Remembers the startup checks that didn't find their table. The checks first run in `onModuleInit` of `LockModule`, which comes before
+ * most of the application's hooks. One of those hooks may migrate, so the failed checks run again before the first
+ * `onApplicationBootstrap`.
  */
 export class TableChecks {
   private readonly failed: Check[] = [];
 
-  /** Runs a check. Rejects with its error, unless that is about a table. */
+  /** Runs a check. If the check fails because of a table, it is remembered for `repeatFailed`. Any other error is rethrown. */
   async attempt(check: Check): Promise<void> {
     try {
       await check();

@@ -1,4 +1,7 @@
-/** The start refuses a lock without the option `transaction` where either answer could do harm in silence. */
+/**
+ * Fails the startup if a lock omits the option `transaction` where a wrong default could silently do harm. A short write without a
+ * transaction can overwrite newer data, and a long job in one transaction loses its finished steps when it throws.
+ */
 import { limitOf, transactionOf } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
@@ -29,13 +32,15 @@ export function checkChoices(
   else if (byDefault !== false) refuse([...providedBy(modules)].flatMap(jobsOf), WHOLE_JOB);
 }
 
-/** A job has steps with their own transactions, and a lock with several holders guards no row. */
+/**
+ * Whether a lock probably protects rows. A job doesn't, as its steps have their own transactions. Neither does a lock with several holders.
+ */
 function guardsRows({ options }: LockedMethod): boolean {
   return Reflect.get(options, 'whenBusy') !== 'skip' && limitOf(options) === undefined;
 }
 
 function jobsOf(provided: object): readonly LockedMethod[] {
-  // No scheduler runs a provider that is made per request.
+  // A class stands for a request-scoped provider, and no scheduler runs the methods of such a provider.
   if (typeof provided === 'function') return [];
   return methodsOf(classOf(provided)).flatMap(({ propertyKey }) => jobOf(provided, propertyKey)?.lock ?? []);
 }

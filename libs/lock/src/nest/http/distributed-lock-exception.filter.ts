@@ -41,7 +41,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     @Optional() @Inject(HttpAdapterHost) private readonly server?: HttpAdapterHost,
   ) {}
 
-  /** @returns the answer for GraphQL and microservices. HTTP and gateways get theirs here. */
+  /** @returns the error response for GraphQL and microservices. For HTTP and gateways, this method sends the response itself. */
   catch(error: Error, host: ArgumentsHost): unknown {
     if (!(error instanceof LockError)) throw error;
     const answer = answerTo(error, this.options);
@@ -55,11 +55,11 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
         this.log(error, answer.level);
         return sendToClient(messageOf(error, answer), host);
       case 'rpc':
-        // The sender of an event gets no answer.
+        // The sender of an event gets no response, so the error is always logged.
         this.log(error, answer.level ?? 'warn');
         return throwError(() => messageOf(error, answer));
       default:
-        // Nest logs and rethrows it. The consumer of a queue must fail, or its message counts as done.
+        // Nest logs and rethrows the error. A queue's consumer must fail, or its message would count as processed.
         return undefined;
     }
   }
@@ -69,7 +69,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     return this.server?.httpAdapter?.getInstance<object | undefined>();
   }
 
-  /** @internal The HTTP answer to an error. Logs the error, and sets `Retry-After` on the response. */
+  /** @internal Builds the `HttpException` for a lock error. Also logs the error, and sets `Retry-After` on the response. */
   exceptionOf(error: LockError, response: HttpResponse | undefined): HttpException {
     const { status, message, retryAfter, level } = answerTo(error, this.options);
     const raw = response && nodeResponse(response);
@@ -83,18 +83,21 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     const exception = this.exceptionOf(error, response);
     const raw = nodeResponse(response);
     if (raw.headersSent) {
-      // The status was sent already. Ending the connection tells the client that the answer is incomplete.
+      // The status has been sent already. Closing the connection tells the client that the response is incomplete.
       if (!raw.writableEnded) raw.destroy();
       return;
     }
     const [status, body] = [exception.getStatus(), exception.getResponse()];
-    // A filter that was made with `new` has no adapter.
+    // If the application has created this filter with `new`, Nest has injected no HTTP adapter.
     if (this.server !== undefined) this.server.httpAdapter.reply(response, body, status);
     else if (response.status !== undefined) response.status(status).send(body);
     else raw.writeHead(status, { 'Content-Type': 'application/json' }).end(JSON.stringify(body));
   }
 
-  /** A shut-down or an outage refuses many requests for one reason, so each gets only one line, and an outage one stack per minute. */
+  /**
+   * Logs an error. A shutdown or an outage of the store rejects many requests for the same reason, so each of those gets one line without a
+   * stack trace. An outage logs its stack trace once per minute.
+   */
   private log(error: LockError, level: LogLevel | undefined): void {
     if (level === undefined) return;
     const { code, strategy = '' } = error;
@@ -107,14 +110,17 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
   }
 }
 
-/** GraphQL adds the `extensions` of an error to its answer. */
+/** Builds the error for a GraphQL resolver. GraphQL copies the `extensions` of an error into its response. */
 function graphqlError(error: LockError, { message, retryAfter }: LockHttpAnswer): Error {
   return Object.assign(new Error(message, { cause: error }), {
     extensions: { code: error.code, retryAfter },
   });
 }
 
-/** The error of an `@Sse()` route whose status was sent already. Nest logs it, and sends the message because of `expose`. */
+/**
+ * Builds the error for an `@Sse()` route that has already sent its status. Nest logs this error, and `expose` makes Nest send the message
+ * to the client.
+ */
 export function eventError(error: LockError): Error {
   const { message } = answerTo(error, {});
   return Object.assign(new Error(message, { cause: error }), { expose: true, status: 500, statusCode: 500 });
@@ -124,12 +130,12 @@ function messageOf({ code }: LockError, { message, retryAfter }: LockHttpAnswer)
   return { status: 'error', code, message, retryAfter };
 }
 
-/** Sends the error as Nest's own filters do. `cause` tells the client which of its messages failed. */
+/** Sends an error to a WebSocket client, as Nest's own filters do. `cause` tells the client which of its messages has failed. */
 function sendToClient(message: object, host: ArgumentsHost): void {
   const ws = host.switchToWs();
   const client = ws.getClient<WebSocketClient>();
   const data = { ...message, cause: { pattern: ws.getPattern(), data: ws.getData<unknown>() } };
-  // The `emit` of a `ws` socket is a local event: it does not reach the client.
+  // Only a socket of the package `ws` has `readyState`. Its `emit` fires a local event that doesn't reach the client, so use `send`.
   if (typeof client.readyState === 'number') client.send?.(JSON.stringify({ event: 'exception', data }));
   else client.emit?.('exception', data);
 }

@@ -1,21 +1,22 @@
+/** Finds the HTTP request and response of a handler, and detects when a client hangs up. Hides how Express, Fastify and GraphQL differ. */
 import type { ServerResponse } from 'node:http';
 import type { ExecutionContext } from '@nestjs/common';
 
 /** A response of Express, or a reply of Fastify. */
 export interface HttpResponse {
-  /** Node's response, where Fastify has it. */
+  /** Node's own response. Only a reply of Fastify has this property. */
   readonly raw?: ServerResponse;
-  /** Missing in the middleware of Fastify, which gets Node's response. */
+  /** Missing inside a Fastify middleware, which gets Node's own response. */
   status?(code: number): { send(body: unknown): unknown };
 }
 
-/** The HTTP request of a handler and where its answer goes; neither for gateways and messages. */
+/** The HTTP request and response of a handler. The handlers of gateways and microservices have neither. */
 export interface HttpExchange {
   readonly request?: object | undefined;
   readonly response?: HttpResponse | undefined;
 }
 
-/** The GraphQL context of Nest's drivers. Subscriptions over a socket may have none of these. */
+/** The context that Nest's GraphQL drivers pass to a resolver. A subscription over a WebSocket may have none of these properties. */
 interface GraphqlContext {
   readonly req?: object & { readonly res?: HttpResponse };
   /** Set by mercurius, or by the application's own `context`. */
@@ -24,7 +25,7 @@ interface GraphqlContext {
 }
 
 export function exchangeOf(context: ExecutionContext): HttpExchange {
-  // GraphQL's own type of context is not in Nest's list of types.
+  // Nest's type `ContextType` doesn't include 'graphql'.
   switch (context.getType<string>()) {
     case 'http': {
       const http = context.switchToHttp();
@@ -33,7 +34,7 @@ export function exchangeOf(context: ExecutionContext): HttpExchange {
     case 'graphql': {
       const { req, res, reply } = context.getArgByIndex<GraphqlContext | undefined>(2) ?? {};
       const response = res ?? reply ?? req?.res;
-      // For subscriptions mercurius has another object in `reply`.
+      // In a subscription, mercurius puts an object into `reply` that is no HTTP response.
       return { request: req, response: response && 'once' in nodeResponse(response) ? response : undefined };
     }
     default:
@@ -49,10 +50,10 @@ export function nodeResponse(response: HttpResponse): ServerResponse {
 /**
  * Calls back when the client hangs up, or at once if it has hung up already.
  *
- * When the response closes, it checks whether an answer was given. The request is no help: it emits `close` as soon as its body
- * was read (nodejs/node#38924).
+ * A client has hung up if the response closes before it was ended. The request's `close` event is no help, because Node emits that event as
+ * soon as the request's body was read (nodejs/node#38924).
  *
- * @returns stops listening.
+ * @returns a function that stops listening.
  */
 export function onHangUp(response: HttpResponse, hungUp: () => void): () => void {
   const raw = nodeResponse(response);
@@ -67,7 +68,7 @@ export async function closed(response: HttpResponse): Promise<void> {
   let stopListening: (() => void) | undefined;
   await new Promise<void>((resolve) => {
     stopListening = onClose(raw, resolve);
-    // Some adapters for serverless functions never close a response. Node closes it right after this event.
+    // Some serverless adapters never emit `close` on a response, so `finish` counts too. Node itself emits `close` right after `finish`.
     raw.once('finish', resolve);
   });
   stopListening?.();
@@ -101,8 +102,8 @@ function onClose(raw: ServerResponse, callback: () => void): () => void {
 }
 
 /**
- * Callbacks for the end of a response or connection. One listener calls them all, because Node warns of a leak from eleven
- * listeners on. A GraphQL operation may have many fields that wait, and a connection many requests.
+ * The callbacks that wait for a response or connection to close. A GraphQL operation may have many waiting fields, and a connection many
+ * requests. Node warns of a leak above ten listeners, so a single listener calls all the callbacks.
  */
 const CALLBACKS = new WeakMap<Closable, Set<() => void>>();
 

@@ -1,3 +1,6 @@
+/**
+ * Maps each lock error to an HTTP status, a message for the client and a log level, and reads the `http` option that adjusts the statuses.
+ */
 import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import {
   BROKEN_TRANSACTION,
@@ -44,7 +47,7 @@ export interface LockHttpOptions {
   readonly retryAfter?: number;
 }
 
-/** The answer to an error of a lock, and how the server logs the error. */
+/** What the client gets for a lock error, and at which level the server logs the error. */
 export interface LockHttpAnswer {
   readonly status: number;
   readonly message: string;
@@ -63,7 +66,7 @@ type Answer = readonly [
 ];
 const INTERNAL: Answer = [500, 'Internal server error', 'error'];
 
-/** Fixed sentences, because the messages of errors name keys, hosts and holders. */
+/** The client gets fixed messages, because an error's own message would reveal keys, hosts and holders. */
 const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
   LOCK_BUSY: ['busy', 'Another request holds the lock. Try again later.'],
   LOCK_LOST: ['lost', 'The lock was lost, and the work may be done. Check before you try again.', 'warn'],
@@ -92,14 +95,17 @@ export function answerTo(error: LockError, options: LockHttpOptions): LockHttpAn
   return { ...answer, message: restarted, retryAfter: seconds };
 }
 
-/** Other ends of a transaction than a lost lock, by the start of their `reason`. */
+/**
+ * A `LockLostError` can also mean that the transaction broke, and not the lock. These are the prefixes of its `reason`, with their
+ * messages.
+ */
 const CAUSES = [
   [BROKEN_TRANSACTION, 'The connection to the database failed'],
   [UNCONFIRMED_COMMIT, 'The database did not confirm the commit'],
   [ENDING_STATEMENT, 'A statement ended the transaction early'],
 ] as const;
 
-/** Undefined where the usual message fits. */
+/** A more precise message for a `LockLostError`. Undefined if the usual message in `RESPONSES` fits. */
 function messageOfLoss({ reason, isRolledBack }: LockLostError): string | undefined {
   const [, cause] = CAUSES.find(([start]) => String(reason).startsWith(start)) ?? [];
   if (cause !== undefined)

@@ -4,17 +4,20 @@ import { processGlobal } from '../../utils/process-global.js';
 import { DistributedLockExceptionFilter } from './distributed-lock-exception.filter.js';
 import type { HttpResponse } from './http-response.js';
 
-/** The filters of the started applications, which have their option `http`. A filter that is made with `new` can't inject that. */
+/**
+ * The library's exception filter of each started application. `toHttpException` gets the application's `http` option from that filter,
+ * because a user's filter that is created with `new` can't inject the option.
+ */
 interface Filters {
   /** By the application's instance of Express or Fastify. */
   readonly byServer: WeakMap<object, DistributedLockExceptionFilter>;
-  /** For a request that doesn't show its server, as in the middleware of Fastify. */
+  /** The filter of the application that started last. It serves requests that don't refer to their server, as in a Fastify middleware. */
   latest?: DistributedLockExceptionFilter;
 }
 
 const filters = processGlobal('http-filters', (): Filters => ({ byServer: new WeakMap() }));
 
-/** Lets {@link toHttpException} answer with the options of this application. */
+/** Registers an application's filter, so that {@link toHttpException} follows that application's `http` option. */
 export function noteFilter(filter: DistributedLockExceptionFilter): void {
   const server = filter.httpServer;
   if (server !== undefined) filters.byServer.set(server, (filters.latest = filter));

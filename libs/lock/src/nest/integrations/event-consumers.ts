@@ -1,6 +1,6 @@
 /**
- * What the library wraps for locked handlers of events. An application without such a handler gets neither patch. They belong to no
- * ORM, so the option `integrations` doesn't switch them off.
+ * Two patches for applications that have locked event handlers. An application without such a handler gets neither patch. The patches
+ * belong to no ORM, so the option `integrations` doesn't switch them off.
  *
  * | what                                    | why                                                                            |
  * | --------------------------------------- | ------------------------------------------------------------------------------ |
@@ -20,18 +20,20 @@ import { wrappersOf } from '../setup/provider-discovery.js';
 
 type Method = (this: unknown, ...args: unknown[]) => unknown;
 
-/** Calls a listener with the server of each microservice, also of later ones. An older Nest doesn't list its servers. */
+/**
+ * Calls the listener with the server of each microservice, including those that are created later. An older Nest doesn't list its servers.
+ */
 export function onEachServer(modules: ModulesContainer, listener: (server: { close: Method }) => void): void {
   const registry = modules as { getRpcTargetRegistry?(): Observable<{ close: Method }> };
   registry.getRpcTargetRegistry?.().subscribe(listener);
 }
 
-/** Tells the shut-down whether the application still fetches the events of a broker. */
+/** Tells the shutdown whether the application still fetches events from a message broker. */
 export class Consumers {
   private readonly isOpen = new Map<object, boolean>();
   private hasHandler = false;
 
-  /** An older Nest doesn't list its servers. It closes them last, so they count as open. */
+  /** Whether a server may still deliver events. An older Nest doesn't list its servers, but closes them last, so they count as open. */
   get isAnyOpen(): boolean {
     return this.hasHandler && (this.isOpen.size === 0 || [...this.isOpen.values()].includes(true));
   }
@@ -52,7 +54,10 @@ export class Consumers {
   }
 }
 
-/** Must be called before Nest binds the gateways, which is before `onModuleInit`. */
+/**
+ * Wraps locked gateway hooks and queue listeners, whose emitters never catch a rejected promise, so that a lock error can't crash the
+ * process. Must be called before Nest binds the gateways, which happens before `onModuleInit`.
+ */
 export function guardUncaughtHandlers(modules: ModulesContainer): void {
   for (const { metatype } of wrappersOf(modules)) {
     for (const { propertyKey } of methodsOf(metatype)) {

@@ -1,6 +1,7 @@
 /**
- * Finds the emitters of `@nestjs/event-emitter` and `@nestjs/cqrs` among the providers. Neither has a hook around an event, so
- * methods of each instance are wrapped. `features/events/listener-delay.ts` says why.
+ * Finds the emitters of `@nestjs/event-emitter` and `@nestjs/cqrs` among the providers, so that the library knows when a locked call sends
+ * an event. Neither package has a hook around an event, so the methods of each emitter are wrapped. `features/events/listener-delay.ts`
+ * says why the library needs to know.
  */
 import type { ModulesContainer } from '@nestjs/core';
 import { LockNotOwnedError } from '../../contracts/lock-error.js';
@@ -23,7 +24,7 @@ export function watchEmitters(modules: ModulesContainer): void {
       attempt(() => {
         const provider = Object(instance) as object;
         if ('emitAsync' in provider && hasMethods(provider, 'emit', 'onAny')) watchEventEmitter(provider);
-        // Not `publish()`, because a publisher of the application can be awaited.
+        // For a CQRS `EventBus`, wrap its subject and not `publish()`, because the result of a custom publisher can be awaited.
         else if ('publishAll' in provider && 'subject$' in provider)
           watchEventBus(provider.subject$ as object);
       });
@@ -51,8 +52,9 @@ function send(emit: Method, event: unknown[]): unknown {
 }
 
 /**
- * EventEmitter2 calls a listener with `async` or `nextTick` later. `emitAsync()` waits for that only with `promisify`, which is the
- * default for an async function. The function that Nest registers for `@OnEvent` is not async, even if the method is.
+ * Whether even `emitAsync()` doesn't wait for a listener. EventEmitter2 defers a listener that has the option `async` or `nextTick`.
+ * `emitAsync()` waits for such a listener only with `promisify`, which is the default for an async function. The function that Nest
+ * registers for `@OnEvent` is not async, even if the decorated method is.
  */
 function isNeverAwaited(listener: Method, options: ListenerOptions | undefined): boolean {
   if (options === true) return false;
@@ -60,11 +62,14 @@ function isNeverAwaited(listener: Method, options: ListenerOptions | undefined):
   return Boolean(async || nextTick) && !(promisify ?? listener.constructor.name === 'AsyncFunction');
 }
 
-/** Treats a listener like one of `emit()`, also while `emitAsync()` still waits for a slower listener. */
+/**
+ * Wraps a listener that nobody awaits, so that it is treated like a listener of `emit()`, even while `emitAsync()` waits for a slower one.
+ */
 function unawaited(listener: Method & { readonly _origin?: Method }): Method {
   function wrapper(this: unknown, ...event: unknown[]): void {
     const result = asListeners(event, () => listener.apply(this, event));
-    // EventEmitter2 drops this promise, so the application can't catch the refusal that follows a rollback of the sender.
+    // If the sender's transaction is rolled back, the listener's locked call rejects. EventEmitter2 drops this promise, so the application
+    // can't catch that error.
     if (result instanceof Promise) void result.catch(logIfTooLate);
   }
   // `off(event, listener)` finds a wrapped listener by this property.

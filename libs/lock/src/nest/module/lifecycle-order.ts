@@ -1,8 +1,9 @@
 /**
- * Runs steps of `LockModule` before or after all hooks of their kind in the application.
+ * Runs steps of `LockModule` before or after all of the application's lifecycle hooks of one kind, such as all `onModuleInit`.
  *
- * Nest has no hook for that. It orders modules by their `hooksPriority`, if it has that, and by their `distance` from the root. The
- * direction depends on the hook and on its version. So one empty module stands at each end, and both take each step.
+ * Nest has no hook for that. Nest orders modules by their `distance` from the root, and some versions also by `hooksPriority`. The
+ * direction of that order depends on the hook and on Nest's version. So this file puts one empty module at each end of the order, and both
+ * modules run each step.
  */
 import {
   Inject,
@@ -15,28 +16,36 @@ import {
 import { ModulesContainer } from '@nestjs/core';
 import { onEachServer } from '../integrations/event-consumers.js';
 
-/** Each step must do nothing the second time. */
+/**
+ * The steps that `LockModule` runs around the application's hooks. A step is called more than once, and must do nothing the second time.
+ */
 export interface FirstHooks {
-  /** Before any `onModuleInit` of the application, where locked methods work already. */
+  /** Runs before any `onModuleInit` of the application, because locked methods must already work in those hooks. */
   beforeInit(): void;
-  /** After all `onModuleInit`, and before leaders, scheduled jobs and requests begin. Failed checks of tables are repeated here. */
+  /** Runs after all `onModuleInit` hooks, and before leaders, scheduled jobs and requests begin. Failed table checks are repeated here. */
   beforeBootstrap(): Promise<void>;
-  /** After all `onApplicationBootstrap`. It is called once, and reads the schedules of the jobs. */
+  /** Runs after all `onApplicationBootstrap` hooks, and reads the schedules of the jobs. Unlike the other steps, it is called only once. */
   afterBootstrap(): Promise<void>;
-  /** Before the application closes anything in `onModuleDestroy`. From here on, no tick or leadership begins. */
+  /** Runs before the application closes anything in `onModuleDestroy`. From here on, no tick or leadership begins. */
   beforeDestroy(): Promise<void>;
-  /** After its servers and consumers have closed, and before it closes its databases in `onApplicationShutdown`. Waiting events finish here. */
+  /**
+   * Runs after the application's servers and consumers have closed, and before the application closes its databases in
+   * `onApplicationShutdown`. Events that still wait for their lock finish here.
+   */
   beforeShutdown(): Promise<void>;
 }
 
 const applications = new WeakMap<ModulesContainer, FirstHooks>();
 
-/** The applications in which the first of the two modules has had its `onApplicationBootstrap`. */
+/**
+ * The applications in which `onApplicationBootstrap` has run for the first of the two modules. The second module then runs
+ * `afterBootstrap`.
+ */
 const bootstrapping = new WeakSet<ModulesContainer>();
 
 export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): void {
   applications.set(modules, hooks);
-  // The consumers of a hybrid application can start before all hooks.
+  // In a hybrid application, the consumers of a microservice can start before any lifecycle hook has run.
   onEachServer(modules, () => hooks.beforeInit());
 }
 
@@ -70,5 +79,5 @@ function moduleAt(rank: number): Type {
   return LockHooksModule;
 }
 
-/** For the imports of `LockModule`. */
+/** The two empty modules, one for each end of Nest's order. `LockModule` imports them. */
 export const HOOK_MODULES: readonly Type[] = [moduleAt(-1), moduleAt(Infinity)];

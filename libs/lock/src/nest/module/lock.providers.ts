@@ -35,15 +35,15 @@ import { TransactionCoordinator } from '../../transactions/transaction-coordinat
 import { OwnTransactions } from '../setup/strategy-transactions.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 
-/** The injection token of the options, checked. */
+/** The injection token of the module's options after they have been validated and parsed. */
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
 
-/** `LockTransactions` where `forRoot` has them, else undefined. */
+/** The injection token of the application's `LockTransactions`. The value is undefined if `forRoot` has no option `transactions`. */
 export const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
 
 type Get = StrategyContext['get'];
 
-/** Finds providers of the application, for strategies and transactions. */
+/** The injection token of a function with which strategies and data layers look up the application's providers. */
 export const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
 
 export const PROVIDERS: Provider[] = [
@@ -68,7 +68,7 @@ export const PROVIDERS: Provider[] = [
     },
     inject: [CHECKED_OPTIONS, INSTANCES],
   },
-  // `extraProviders` can replace this one. The strategies stay the same, because they have a provider of their own above.
+  // An application can replace this provider in `extraProviders`. The strategies themselves are unaffected, as `LockStrategies` owns them.
   LockStrategyProvider,
   {
     provide: STRATEGY_PROVIDER,
@@ -171,7 +171,7 @@ function instancesOf(moduleRef: ModuleRef): Get {
       );
     }
     if (instance !== undefined && instance !== null) return instance;
-    // An async factory has not made it yet. The next call tries again.
+    // The provider's async factory has not finished yet. The next locked call looks the provider up again.
     throw new LockConfigurationError(
       `A lock strategy needs ${nameOf(token)}, which is still being made. Call locked methods from onModuleInit at the earliest.`,
     );

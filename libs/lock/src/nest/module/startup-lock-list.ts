@@ -30,7 +30,7 @@ const READ_COMMITTED =
 
 export function listLocks(app: ListedApplication, places: readonly ListedPlace[]): readonly string[] {
   const { strategies, transactions } = app;
-  // A test double doesn't know the rows and transactions of the strategy that it replaces.
+  // In a test, list only the strategies. A test double doesn't know the rows and transactions of the strategy that it replaces.
   if (strategies.names.some((name) => strategies.get(name).isOfTest)) return [describeStrategies(strategies)];
   const lines = places.map(
     ([label, locks]) => `Locked ${label} ${locks.map((lock) => describeLock(app, lock)).join('; ')}`,
@@ -38,11 +38,11 @@ export function listLocks(app: ListedApplication, places: readonly ListedPlace[]
   const isOnMysql =
     transactions?.isOnMysql?.() === true ||
     strategies.names.some((name) => (strategies.get(name) as RowStrategy).isOnMysql?.());
-  // A class may be provided by several modules.
+  // Remove duplicate lines, because several modules may provide the same class.
   return [describeStrategies(strategies), ...new Set(lines), ...(isOnMysql ? [READ_COMMITTED] : [])];
 }
 
-/** Calls of `LockService` have no line of their own, but use these too. */
+/** The first line of the list, which names each strategy and its scope. It also applies to calls of `LockService`, which have no lines. */
 function describeStrategies(strategies: LockStrategyProvider): string {
   const all = strategies.names.map((name) => {
     const isShared = strategies.get(name).traits.scope === 'shared';
@@ -80,13 +80,13 @@ function describeLock({ strategies, defaults }: ListedApplication, lock: ListedL
 }
 
 interface ListedKey {
-  /** The strategies that may lock it. There are several if only a call's arguments tell. */
+  /** The strategies that may lock the key. There are several if the choice depends on a call's arguments. */
   readonly names: readonly string[];
-  /** Undefined if none of them locks rows. */
+  /** Says which row the key locks. Undefined if none of the strategies locks rows. */
   readonly row: string | undefined;
 }
 
-/** @param key - as written, or empty for a function */
+/** @param key - the key's template, or an empty string for a key function */
 function describeKey(strategies: LockStrategyProvider, lock: ListedLock, key: string): ListedKey {
   const resource = resourceOf(key);
   const isFixed = lock.resources.includes(resource);

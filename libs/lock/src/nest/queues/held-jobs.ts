@@ -1,9 +1,10 @@
 /**
- * Keeps a job of BullMQ or Bull from its worker until the call's transaction has ended. Without the lock, the rows that a method has
- * written before `add()` would be stored by then.
+ * Holds back a BullMQ or Bull job that a locked call adds, until the call's transaction has ended. Without the lock's transaction, the rows
+ * that the method writes before `add()` would be stored at once. With the transaction, a worker could start before those rows are
+ * committed.
  *
- * The job is added at once, but with a delay that the end of the transaction cuts short. So `add()` still fails if Redis is down, and
- * a crash can't lose the job. A rollback frees it too, because it may tell of the failure.
+ * The job is added at once, but with a delay that the end of the transaction cuts short. So `add()` still fails if Redis is down, and a
+ * crash can't lose the job. A rollback starts the job too, because the job may be there to report the failure.
  *
  * `queue-finder.ts` finds the queues, this file decides which jobs are held and until when, and `job-starter.ts` starts them.
  */
@@ -17,32 +18,39 @@ import { findQueues } from './queue-finder.js';
 import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
 import type { Job, JobOptions, Queue, QueuePackage } from './queue-packages.js';
 
-/** How long the end of a call waits for the start of its jobs. */
+/** How long a call that is ending waits for its held jobs to be started. */
 const MAX_START_WAIT_MS = 1_000;
 
 /** How long `close()` of a queue waits for the jobs that are being started. */
 const MAX_CLOSE_WAIT_MS = 10_000;
 
-/** A method that calls one of these waits for its job, or may poll for it. If the job stayed held, it would wait for its own commit. */
+/**
+ * Code that calls one of these methods of a job waits or polls for the job. So each starts a held job, or the call would wait for its own
+ * commit.
+ */
 const WAITS_FOR_JOB = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
 
 /** A job, and the starter of its queue. */
 type HeldJob = readonly [Job, JobStarter];
 
-/** The jobs of each transaction, in the order in which they were added. */
+/** The held jobs of each transaction, in the order in which they were added. */
 const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
 
-/** The transactions whose method has looked into a queue. The next holder will look too, perhaps before a held job is there. */
+/**
+ * The transactions whose method has listed or counted the jobs of a queue. Their jobs are not held, because the next holder of the lock
+ * will read the queue too, perhaps before a held job has been started.
+ */
 const lookers = new WeakSet<Transaction>();
 
 export function holdJobsOfQueues(modules: ModulesContainer): void {
-  // An own `add` is a spy. A frozen queue can't be wrapped.
+  // A queue with `add` as an own property has a test's spy on it, and is left alone. `attempt` skips a frozen queue, which can't be
+  // wrapped.
   for (const [queue, found] of findQueues(modules))
     if (!Object.hasOwn(queue, 'add') && isFirstPatch(queue, 'held jobs'))
       attempt(() => new JobHolder(queue, found).wrapQueue());
 }
 
-/** There is one for each queue. */
+/** Wraps the methods of one queue, so that the queue holds back the jobs that are added inside a locked call's transaction. */
 class JobHolder {
   private readonly starter: JobStarter;
 
@@ -71,19 +79,20 @@ class JobHolder {
       });
       return this.holdAdded(addBulk(jobs, ...rest), transaction);
     });
-    // A helper that has only the id of a held job may wait for that job. Merely to fetch it, as in a check for duplicates, starts nothing.
+    // A helper that has only the id of a held job may fetch the job, and then wait for it. The waiting starts the job. Fetching alone, as
+    // in a check for duplicates, doesn't.
     wrapUnlessSpied(queue, 'getJob', (getJob, args) => {
       const transactions = transactionsOfCalls().filter((each) => heldJobs.has(each));
       if (transactions.length === 0) return getJob(...args);
       return Promise.resolve(getJob(...args)).then((job) => (this.watchFetched(job, transactions), job));
     });
-    // All lists and counts come from these two.
+    // All methods that list or count jobs go through these two.
     waitBefore(queue, ['getJobs', 'getJobCounts'], () => {
       const transactions = transactionsOfCalls();
       for (const each of transactions) lookers.add(each);
       return startHeld(transactions);
     });
-    // A script that has added thousands of jobs closes its application before they are all started.
+    // A script that has added thousands of jobs may close its application before all of them are started.
     waitBefore(queue, ['close'], () => {
       const finishing = this.starter.finishing();
       return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
@@ -91,14 +100,14 @@ class JobHolder {
   }
 
   private optionsToSend(given: JobOptions | undefined, transaction?: Transaction): JobOptions | undefined {
-    // A worker may add a job again with the stored options of a held one.
+    // A worker may add a job again with the stored options of a job that was held. The new job must not inherit that delay.
     const options = given?.delay === HOLD_MS ? { ...given, delay: 0 } : given;
     return transaction && this.queuePackage.canHold({ ...this.queue.defaultJobOptions, ...options })
       ? { ...options, delay: HOLD_MS }
       : options;
   }
 
-  /** @param adding - the answer of `add()` or `addBulk()`. That of a test's spy may be anything. */
+  /** @param adding - what `add()` or `addBulk()` has returned. If a test spies on the method, this may be any value. */
   private holdAdded(adding: unknown, transaction: Transaction | undefined): unknown {
     if (transaction === undefined) return adding;
     return Promise.resolve(adding).then(async (answer) => {
@@ -108,7 +117,7 @@ class JobHolder {
   }
 
   private hold(jobs: readonly Job[], transaction: Transaction): Promise<void> | undefined {
-    // The method may pass its job on, as the answer of a route.
+    // Hide the delay, because the method may pass the job on, for example as the response of a route.
     for (const job of jobs) job.opts.delay = job.delay = this.queuePackage.noDelay;
     if (!isPending(transaction)) return start(jobs.map((job) => [job, this.starter]));
     const held = heldJobs.get(transaction) ?? new Map<Job, JobStarter>();
@@ -121,7 +130,7 @@ class JobHolder {
     return undefined;
   }
 
-  /** `getJob()` makes another object for a held job. Waiting for that one must start the job, too. */
+  /** `getJob()` returns a new object for a held job. Waiting on that object must start the job, just as waiting on the original does. */
   private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
     if (!hasHoldDelay(fetched)) return;
     waitBefore(fetched, WAITS_FOR_JOB, () =>
@@ -134,7 +143,7 @@ function hasHoldDelay(job: unknown): job is Job {
   return (job as Partial<Job> | null | undefined)?.opts?.delay === HOLD_MS;
 }
 
-/** Makes methods of an object wait for `first`, if that returns a promise. */
+/** Wraps methods of an object, so that each calls `first` beforehand, and waits for it if `first` returns a promise. */
 function waitBefore(object: object, names: readonly string[], first: () => Promise<void> | undefined): void {
   for (const name of names)
     wrapUnlessSpied(object, name, (method, args) => first()?.then(() => method(...args)) ?? method(...args));
@@ -146,7 +155,10 @@ function writingTransaction(): Transaction | undefined {
   );
 }
 
-/** The application's own transactions are left alone: their jobs are early without the library, too. */
+/**
+ * The transactions around the running code that a locked call has begun. A transaction that the application begins is left alone, because
+ * its jobs start before the commit without the library, too.
+ */
 function transactionsOfCalls(): readonly Transaction[] {
   return levelsAround().flatMap(({ transaction }) => (transaction.begunBy === 'lock' ? transaction : []));
 }
@@ -168,7 +180,9 @@ function startHeld(
   return start(jobs);
 }
 
-/** The call waits for it, so that the next holder of its lock finds the jobs waiting, and a command may exit. */
+/**
+ * Starts held jobs. The locked call awaits this, so that the lock's next holder finds the jobs in the queue, and a script can exit safely.
+ */
 function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
   if (jobs.length === 0) return undefined;
   const byQueue = [...Map.groupBy(jobs, ([, starter]) => starter)];

@@ -1,14 +1,17 @@
-/** Ends the delay of held jobs, so that they enter their queue in the order in which they were added. */
+/** Starts the jobs that `held-jobs.ts` has held back with a delay. The jobs enter their queue in the order in which they were added. */
 import { withTimeout } from '../../utils/with-timeout.js';
 import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue } from './queue-packages.js';
 
-/** A held job starts after this time if the process dies first, or the transaction lasts longer. Odd, so that no other delay equals it. */
+/**
+ * The delay with which a held job is added. The job starts by itself after this time if the process dies, or if the transaction lasts
+ * longer. The number is odd on purpose, so that a held job can be recognized by its delay.
+ */
 export const HOLD_MS = 59_993;
 
-/** How long later jobs wait for the start of one job. A single dead connection of a pool must not hold up the whole queue. */
+/** How long later jobs wait while one job is being started. A single dead connection in a pool must not block the whole queue. */
 const MAX_PROMOTION_MS = 10_000;
 
-/** There is one for each queue. */
+/** Starts the held jobs of one queue. */
 export class JobStarter {
   private readonly running = new Set<Promise<unknown>>();
   /** Resolves when no job that was passed to {@link start} so far can be overtaken any more. */
@@ -16,19 +19,24 @@ export class JobStarter {
 
   constructor(private readonly queue: Queue) {}
 
-  /** Never rejects. A job that can't be started now, because its server is away, starts when its delay ends. */
+  /**
+   * Starts jobs, and never rejects. If a job can't be started now, because the queue's server is down, the job starts when its delay ends.
+   */
   start(jobs: readonly Job[]): Promise<unknown> {
     const starting = keepsOrderOfCommands(this.queue) ? this.startTogether(jobs) : this.startInTurn(jobs);
     this.running.add(starting);
     return starting.finally(() => this.running.delete(starting));
   }
 
-  /** Resolves when the running starts have ended. Undefined if there are none. */
+  /** Resolves when the calls of {@link start} that are in progress have finished. Undefined if there are none. */
   finishing(): Promise<unknown> | undefined {
     return this.running.size === 0 ? undefined : Promise.all(this.running);
   }
 
-  /** The jobs of the next call wait only until these commands are sent, and not for their answers. */
+  /**
+   * For a queue with one connection, which keeps commands in order. The next call's jobs wait until these commands are sent, not for their
+   * replies.
+   */
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));
     const sending = Promise.all([checking, this.lastTurn]).then(([areStored]) =>
@@ -47,7 +55,10 @@ export class JobStarter {
     }));
   }
 
-  /** For a repeated id, `add()` answers as if it had added the job. An older or newer job with that id must keep its own delay. */
+  /**
+   * Whether the queue has really stored this job. If a job with the same id exists, `add()` stores nothing, but still returns a job. The
+   * other job with that id, whether older or newer, must keep its own delay.
+   */
   private async isStored({ id, timestamp, opts }: Job): Promise<boolean> {
     if (!mayBeDuplicate(opts)) return true;
     try {
@@ -60,12 +71,12 @@ export class JobStarter {
 }
 
 async function promote(job: Job): Promise<void> {
-  // It may have run by now, and wait for its next attempt.
+  // The delay is over, so the job may have run already and be waiting for its next attempt. That wait must not be cut short.
   if (Date.now() - job.timestamp >= HOLD_MS) return;
   try {
     await job.promote();
     if (goesToFront(job.opts)) await job.changePriority?.({ priority: 0, lifo: true });
   } catch {
-    // The job has been removed, or its server is away.
+    // The job has been removed, or the queue's server is down.
   }
 }

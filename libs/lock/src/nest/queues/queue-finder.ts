@@ -1,6 +1,7 @@
 /**
- * Finds the queues of an application. A queue counts if it is a provider, or in a field of a provider or controller. It may also be in an
- * array, a `Map`, a `Set` or a plain object there, as in `private readonly queues = { mails: new Queue('mails') }`.
+ * Finds the BullMQ and Bull queues of an application. A queue is found if it is a provider, or is in a field of a provider or controller.
+ * The field may also hold an array, a `Map`, a `Set` or a plain object of queues, as in `private readonly queues = { mails: new
+ * Queue('mails') }`.
  */
 import { types } from 'node:util';
 import type { ModulesContainer } from '@nestjs/core';
@@ -8,10 +9,13 @@ import { attempt, ownValue } from '../../utils/provider-proxies.js';
 import { providedBy } from '../setup/provider-discovery.js';
 import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
 
-/** How many entries of one collection are searched. A cache of millions would slow the startup. */
+/** How many entries of one collection are searched. A cache with millions of entries would otherwise slow the startup. */
 const MAX_SEARCHED_ENTRIES = 1_000;
 
-/** Plain objects with more entries than that. Listing a million keys takes half a second, so they are searched only once. */
+/**
+ * Plain objects that have reached `MAX_SEARCHED_ENTRIES`. Listing a million keys takes half a second, so such an object is searched only
+ * once.
+ */
 const oversized = new WeakSet<object>();
 
 export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueuePackage> {
@@ -26,7 +30,10 @@ export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueueP
   return queues;
 }
 
-/** A proxy, such as a proxy provider of nestjs-cls, may work only inside a request. */
+/**
+ * Whether a value is an array, a `Map`, a `Set` or a plain object. Proxies are skipped, because one of nestjs-cls may work only in a
+ * request.
+ */
 function isCollection(value: object): boolean {
   if (types.isProxy(value)) return false;
   const prototype = Reflect.getPrototypeOf(value);
@@ -37,7 +44,7 @@ function isList(value: object): value is { values(): IteratorObject<unknown> } {
   return Array.isArray(value) || types.isMap(value) || types.isSet(value);
 }
 
-/** It reads no getter, because that may open a connection. */
+/** The objects among the fields or entries of `owner`. Getters are not read, because a getter may open a connection. */
 function objectsIn(owner: object): readonly object[] {
   if (ArrayBuffer.isView(owner) || oversized.has(owner)) return [];
   const values = attempt(() => {

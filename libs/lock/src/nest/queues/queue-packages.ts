@@ -1,4 +1,7 @@
-/** What the library uses of BullMQ 5 and 6 and of Bull 4, and where they differ. It imports none of them, because all may be missing. */
+/**
+ * What the library uses of BullMQ 5 and 6 and of Bull 4, and where these packages differ. None is imported, because all of them may be
+ * missing.
+ */
 
 export interface JobOptions {
   delay?: number;
@@ -16,7 +19,7 @@ export interface Job {
   readonly opts: JobOptions;
   delay?: number;
   promote(): Promise<void>;
-  /** Bull lacks it. */
+  /** Only BullMQ has this method. */
   changePriority?(to: { priority: number; lifo: boolean }): Promise<void>;
 }
 
@@ -28,13 +31,16 @@ export interface Queue {
 }
 
 export interface QueuePackage {
-  /** A field that the constructor of its queues sets. Mocks lack it, and so do workers and flow producers. */
+  /**
+   * A field that the constructor of the package's `Queue` sets, by which a real queue is recognized. Mocks, workers and flow producers lack
+   * it.
+   */
   readonly marker: string;
   /** The `delay` of a job that was added without one. */
   readonly noDelay: 0 | undefined;
   /** Where the options stand among the arguments of `add()`. */
   optionsIndex(args: readonly unknown[]): number;
-  /** Whether a delay that is cut short leaves a job with these options as it would be without the delay. */
+  /** Whether a job with these options can be held: after its delay is cut short, the job must behave as if it had never had the delay. */
   canHold(options: JobOptions): boolean;
 }
 
@@ -48,18 +54,22 @@ const BULLMQ: QueuePackage = {
 const BULL: QueuePackage = {
   marker: 'getJobFromId',
   noDelay: 0,
-  // The name is optional: `add(data, options)`.
+  // In Bull, the job's name is optional: `add(data, options)`.
   optionsIndex: ([name]) => (typeof name === 'string' ? 2 : 1),
-  // Bull can't move a delayed job to the front of its queue. With a priority, it ignores `lifo`.
+  // Bull can't move a delayed job to the front of its queue, so a job with `lifo` can't be held. If the job has a priority, Bull ignores
+  // `lifo`.
   canHold: (options) => isPlainJob(options) && !goesToFront(options),
 };
 
-/** Undefined for an object that is no queue. It runs no getter of the object. */
+/** The package that a queue belongs to, or undefined if the object is no queue. This runs no getter of the object. */
 export function packageOf(value: object): QueuePackage | undefined {
   return [BULLMQ, BULL].find(({ marker }) => Object.hasOwn(value, marker) && 'getJobLogs' in value);
 }
 
-/** A deduplication with further options, such as `replace`, gives the delay to another job, or treats a delayed job differently. */
+/**
+ * Whether a job has no delay, no repetition, and at most a simple deduplication. With further options such as `replace`, a deduplication
+ * would pass the delay on to another job, or treat a delayed job differently.
+ */
 function isPlainJob({ delay, repeat, debounce, deduplication = debounce }: JobOptions): boolean {
   const isPlain = Object.entries(deduplication ?? {}).every(([name, on]) => !on || /^(id|ttl)$/.test(name));
   return !delay && !repeat && isPlain;
@@ -69,12 +79,15 @@ export function goesToFront({ lifo, priority }: JobOptions): boolean {
   return Boolean(lifo) && !priority;
 }
 
-/** Whether `add()` may have answered with a job that it has not stored, because the queue had one with that id. */
+/** Whether `add()` may have returned a job without storing it, because the queue already had a job with the same id. */
 export function mayBeDuplicate({ jobId, deduplication, debounce }: JobOptions): boolean {
   return (jobId ?? deduplication ?? debounce) !== undefined;
 }
 
-/** A queue on Redis sends all commands through one `client`. BullMQ's back end for PostgreSQL has a pool instead. */
+/**
+ * Whether a queue's commands arrive in the order of sending. On Redis they do, through one `client`. BullMQ's PostgreSQL backend has a
+ * pool.
+ */
 export function keepsOrderOfCommands(queue: Queue): boolean {
   return 'client' in (queue.getBackend?.() ?? queue);
 }

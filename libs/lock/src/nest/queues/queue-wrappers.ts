@@ -7,12 +7,13 @@ export function wrapUnlessSpied(object: object, name: string, wrapper: Wrapper):
   if (!Object.hasOwn(object, name)) wrapMethod(object, name, wrapper);
 }
 
-/** The wrappers of queues whose class overrides a method, by the method's name. */
+/** For each queue whose class overrides a method: the library's wrappers, by the method's name. */
 const belowOverrides = new WeakMap<object, Map<string, Wrapper>>();
 
 /**
- * A subclass may give `add()` default options, or return only the job's id. So its override gets the application's arguments, and the
- * wrapper runs where the override calls the package's method. Other queues of that package pass through unchanged.
+ * Wraps a queue's method below any override. An application's subclass of `Queue` may give `add()` default options, or return only the
+ * job's id. So the override gets the application's arguments unchanged, and the wrapper runs where the override calls the package's method.
+ * That method is patched on the package's prototype, and calls of other queues pass through it unchanged.
  */
 export function wrapBelowOverrides(queue: object, name: string, wrapper: Wrapper): void {
   const owners: object[] = [];

@@ -1,18 +1,18 @@
-/** Warnings of job options that are valid, but hardly meant. */
+/** Finds job options that are valid but probably mistaken, for the warnings in the startup log. */
 import { printable } from '../../contracts/keys/lock-key.js';
 import { STRATEGIES_WITH_JOB_STORE } from '../../core/features/jobs/job-records.js';
 import { labelOf } from '../../core/decorators/method-wrapping.js';
 import { nextTickOf } from './cron/nest-schedule.js';
 import type { TickJob } from './ticks/tick-job.js';
 
-/** For the jobs with ticks, once the scheduler has them. */
+/** Returns the warnings for the jobs that run once per tick. Call this after the scheduler has registered the jobs. */
 export function jobOptionWarnings(all: readonly TickJob[]): readonly string[] {
   const now = Date.now();
   const jobs = all.flatMap((job) => {
     const { schedule, options, method } = job;
     if (schedule?.isOn !== true) return [];
     const { instance, propertyKey, catchUp = Infinity } = method;
-    // Two subclasses may inherit one method.
+    // Two subclasses may inherit the same method, so the label comes from the instance and not from the decorator.
     return {
       label: labelOf(instance, propertyKey),
       owner: instance.constructor,

@@ -11,10 +11,10 @@ import { locksOf, tickJobOf } from './method-jobs.js';
 import { checkTicksDiffer, SharedTicks } from './ticks/tick-collision-check.js';
 import { TickJob, type JobParts } from './ticks/tick-job.js';
 
-/** How often the jobs are checked for `setTime()`, `stop()` and `start()`. That sends nothing unless one has changed. */
+/** How often the jobs are polled for the effects of `setTime()`, `stop()` and `start()`. A poll sends nothing unless a job has changed. */
 const LOOK_INTERVAL_MS = 1_000;
 
-/** The jobs with ticks of one application, from its start to its end. */
+/** The registry of one application's jobs that run once per tick. It manages them from startup to shutdown. */
 export class TickJobs {
   private readonly jobs: TickJob[] = [];
   private readonly sharedTicks = new SharedTicks();
@@ -22,7 +22,7 @@ export class TickJobs {
 
   constructor(readonly app: JobParts) {}
 
-  /** Undefined for a method without ticks. */
+  /** Returns the job of a method, and creates the job on first use. Undefined if the method doesn't run once per tick. */
   of(instance: object, propertyKey: string | symbol): TickJob | undefined {
     const known = this.jobs.find(
       ({ method }) => method.instance === instance && method.propertyKey === propertyKey,
@@ -41,7 +41,7 @@ export class TickJobs {
   /**
    * Finds the jobs, before the scheduler starts them.
    *
-   * @throws {LockConfigurationError} `catchUp` can't work for one.
+   * @throws {LockConfigurationError} `catchUp` can't work for a job.
    */
   prepare(): void {
     for (const instance of providedBy(this.app.modules)) {
@@ -54,40 +54,41 @@ export class TickJobs {
   }
 
   /**
-   * Called after all hooks `onApplicationBootstrap`, in which the application may set its schedules. Returns warnings.
+   * Starts the jobs, and returns warnings. Called after all `onApplicationBootstrap` hooks, in which the application may change schedules.
    *
    * @throws {LockConfigurationError} `catchUp` can't work for a job, or two jobs would take each other's ticks.
    */
   start(): readonly string[] {
     try {
       for (const job of this.jobs) checkCatchUp(job);
-      // First all keys, because a job must know the others of its key.
+      // Resolve all keys before any job starts, because a job's record lists the other jobs with the same key.
       for (const job of this.jobs) if (job.schedule !== undefined) job.tryTarget();
       checkTicksDiffer(this.jobs);
     } catch (error) {
-      // Nest doesn't close an application that could not start, and its timers would keep the process alive.
+      // Nest doesn't close an application whose startup has failed, and the scheduler's timers would keep the process alive.
       for (const job of this.jobs) job.schedule?.stop();
       throw error;
     }
     for (const job of this.jobs) job.start();
-    // On the real timers, because a test that passes a month in fake time would wait for each second.
+    // This is the real `setInterval` of `node:timers`. A test that advances fake timers by a month would otherwise run a poll for each
+    // second.
     if (this.jobs.length > 0) this.looking = setInterval(() => this.look(), LOOK_INTERVAL_MS).unref();
     return jobOptionWarnings(this.jobs);
   }
 
-  /** Claims no more ticks. Jobs that the application stops from now on don't count as stopped. */
+  /** At shutdown, stops claiming ticks. If the application stops a job after this point, the job is not recorded as stopped. */
   endClaims(): Promise<void> {
     this.look();
     clearInterval(this.looking);
     return this.app.claims.close();
   }
 
-  /** Writes the last events. Call it before the strategies close. */
+  /** Writes the remaining events to the jobs' records. Call this before the strategies close. */
   async close(): Promise<void> {
     await Promise.all(this.jobs.map((job) => job.close()));
   }
 
-  /** Resolves when the records have what this process knows, or after a second. */
+  /** Resolves when this process's pending events are written to the jobs' records, or after a second at the latest. */
   async flush(): Promise<void> {
     this.look();
     await Promise.all(this.jobs.map((job) => job.flush()));
@@ -102,7 +103,10 @@ export class TickJobs {
   }
 }
 
-/** A cron's schedule is unknown until the scheduler has started it. */
+/**
+ * Throws if a job's `catchUp` can't work. This runs twice at startup, because a cron schedule is unknown until the scheduler has started
+ * it.
+ */
 function checkCatchUp(job: TickJob): void {
   const { label, catchUp } = job.method;
   if (catchUp === undefined) return;

@@ -1,12 +1,17 @@
 /**
- * The async context of a tick. A cron sets each timer in the callback of the last one. So after `start()` or `setTime()` in a locked
- * call, all later ticks run inside that call, and its failure would make the library refuse their writes for good.
+ * Keeps the ticks of a cron job out of the async context of a failed call.
+ *
+ * A cron job sets each timer in the callback of the previous timer. So if a locked method calls `start()` or `setTime()`, all later ticks
+ * inherit that call's async context. If the call then failed, the library would reject the writes of those ticks forever.
  */
 import { isHoldingCall } from '../../core/call/holding-call.js';
 import { currentFrame, isCall, runAt, type TreeNode } from '../../core/call-tree/frames.js';
 import { outsideLocks } from '../../core/context/outside-locks.js';
 
-/** Runs a tick outside the failed calls and transactions around it. It stays inside those that go on, such as a leader's or a test's. */
+/**
+ * Runs a tick outside any failed calls and transactions around it. The tick stays inside those that are still active, such as a leader's or
+ * a test's.
+ */
 export function outsideFailed<T>(tick: () => T): T {
   let frame = currentFrame();
   let isInsideFailed = false;

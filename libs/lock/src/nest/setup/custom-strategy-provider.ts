@@ -1,4 +1,4 @@
-/** What an application provides in place of `LockStrategyProvider`. */
+/** Completes and checks a custom `LockStrategyProvider`, with which an application chooses the strategy of each key. */
 import type { ModulesContainer } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { unbound } from '../../utils/provider-proxies.js';
@@ -8,7 +8,7 @@ import {
   STRATEGY_PROVIDER,
 } from '../../core/execution/lock-strategy.provider.js';
 
-/** Makes a whole provider of an object that has nothing but `nameFor`. */
+/** An application may provide an object that has only `nameFor`. This function turns that object into a complete `LockStrategyProvider`. */
 export function completeProvider(
   given: LockStrategyProvider | Pick<LockStrategyProvider, 'nameFor'>,
   strategies: LockStrategies,
@@ -18,15 +18,15 @@ export function completeProvider(
 }
 
 /**
- * Nest gives `LockModule` its own provider, whatever other modules provide. Their keys would get the default strategy, which may lock
- * in memory only.
+ * Checks that no module provides a custom `LockStrategyProvider` outside `LockModule`. Nest would ignore that provider, and inject the one
+ * of `LockModule`. The keys would then get the default strategy, which may lock in memory only.
  *
- * @throws {LockConfigurationError} another module has a provider with a rule of its own.
+ * @throws {LockConfigurationError} another module has a provider with its own `nameFor`.
  */
 export function checkNoIgnoredProvider(modules: ModulesContainer): void {
   const all = [...modules.values()];
   const lockModule = all.find(({ providers }) => providers.has(STRATEGY_PROVIDER));
-  // A replacement may lead to another module's provider, as with `useExisting`.
+  // If the provider of `LockModule` has been replaced, it may refer to another module's provider, as with `useExisting`. That is fine.
   if (lockModule?.providers.get(LockStrategyProvider)?.metatype !== LockStrategyProvider) return;
   const owner = all.find(({ providers }) =>
     [...providers].some(

@@ -1,10 +1,14 @@
+/** Finds the names of the application's data sources in its injection tokens. The option `transaction` accepts such a name. */
 import type { ModulesContainer } from '@nestjs/core';
 import { Logger } from '../../utils/logger.js';
 
 /** The tokens that the modules of TypeORM, MikroORM, Sequelize and `@nestjs-cls/transactional` give to a named data source. */
 const NAMED_TOKEN = /^(.+)(?:DataSource|_MikroORM|Connection)$|^\w*TransactionHost\w*?_(.+)$/s;
 
-/** The names that `transaction` can have in this application. Tokens exist from the start, also before their instances do. */
+/**
+ * The data source names that the option `transaction` can have in this application. Tokens exist even before Nest has created their
+ * instances.
+ */
 export function dataSourceNames(modules: ModulesContainer): readonly string[] {
   return [...modules.values()]
     .flatMap(({ providers }) => [...providers.keys()])
@@ -16,14 +20,15 @@ export function dataSourceNames(modules: ModulesContainer): readonly string[] {
 }
 
 /**
- * Tells whether a word such as `'0'` or `'no'` names a data source, as it may with shards or countries. The log says when it
- * doesn't, because a data layer of the application's own can have names that no token shows.
+ * Returns a function that tells whether a value such as `transaction: '0'` or `'no'` is the name of a data source, or means `false`. An
+ * application with a data source per shard or per country may use such names. If the value is no name, that is logged once, because a
+ * custom data layer can have names that no token shows.
  */
 export function dataSourceTest(modules: ModulesContainer): (word: string) => boolean {
   const answers = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();
   return (word) => {
     const known = answers.get(word);
-    // A lazy module can bring a data source.
+    // A lazy-loaded module can add a data source, so the cached result holds only while the number of modules is the same.
     if (known?.moduleCount === modules.size) return known.isName;
     const isName = dataSourceNames(modules).includes(word);
     answers.set(word, { isName, moduleCount: modules.size });

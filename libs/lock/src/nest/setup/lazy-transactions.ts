@@ -1,10 +1,13 @@
 import { LockTransactions, type TransactionRequest } from '../../contracts/lock-transactions.js';
 import { isTableError } from '../../contracts/internal/table-errors.js';
 
-/** The `transactions` of `LockModule.forRoot`, built at their first use, because earlier their providers may not exist. */
+/**
+ * Wraps the `transactions` option of `LockModule.forRoot`, and calls its factory at first use. The providers that it needs may not exist
+ * earlier.
+ */
 export class LazyTransactions extends LockTransactions {
   private built: LockTransactions | undefined;
-  /** The data sources whose last check has missed the lock table. */
+  /** The data sources in which the last check didn't find the lock table. */
   private readonly withoutTable = new Set<string | undefined>();
 
   constructor(private readonly factory: () => LockTransactions) {
@@ -35,7 +38,10 @@ export class LazyTransactions extends LockTransactions {
     return this.build().run(request, work);
   }
 
-  /** For a call in `onModuleInit`. If it comes before the migration, it fails with the error of the check, which names the remedy. */
+  /**
+   * Runs a call while the lock table is missing, typically from `onModuleInit`, where a migration may or may not have run yet. If the
+   * transaction can't begin, the table is checked again, so that the call fails with the check's error, which names the fix.
+   */
   private async runBeforeTable<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const call = { hasBegun: false };
     try {
@@ -50,7 +56,7 @@ export class LazyTransactions extends LockTransactions {
   }
 
   /**
-   * Warns of missing data sources. No error, because an application works until a call needs one.
+   * Returns warnings about missing data sources. These are no errors, because the application works until a call needs the data source.
    *
    * @param used - the data sources of locked methods
    * @param others - all names that calls of `LockService` can give
@@ -75,7 +81,7 @@ export class LazyTransactions extends LockTransactions {
     await this.built?.close?.();
   }
 
-  /** Before they are built, no transaction can have begun. */
+  /** No transaction can have begun before the factory has been called. */
   override isActive(dataSource?: string): boolean {
     return this.built?.isActive(dataSource) ?? false;
   }

@@ -1,3 +1,4 @@
+/** Declares the options of `LockModule`, and validates them, so that a mistake fails the startup with a message that names the fix. */
 import { ConfigurableModuleBuilder, type Provider } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
 import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
@@ -51,7 +52,7 @@ export interface LockModuleOptions {
   /** The HTTP answers to errors of locks. */
   readonly http?: LockHttpOptions;
   /**
-   * How long a shut-down waits for holders, in milliseconds.
+   * How long a shutdown waits for holders, in milliseconds.
    *
    * @defaultValue 10000
    */
@@ -135,9 +136,9 @@ const OPTIONS: OptionNames<LockModuleOptions> = {
 };
 
 /**
- * Returns the options with their text read, if they can work.
+ * Validates the options, and returns them with text values parsed, such as `'5s'` or `'true'`.
  *
- * @param modules - those of the application, for the names of its data sources
+ * @param modules - the application's modules, which tell the names of its data sources
  * @throws {LockConfigurationError} an option is unknown or has a value that can't work.
  */
 export function checkModuleOptions(
@@ -181,7 +182,7 @@ export function checkModuleOptions(
       `${where}({ defaults }): transaction needs something that begins transactions. ${ADD_TRANSACTIONS}`,
     );
   }
-  // Not a spread, because the options may be an instance of a class with getters.
+  // The options may be an instance of a class with getters, which a spread would miss. So each option is read by name.
   const { transactions, instrumentation } = options;
   if (typeof instrumentation === 'function' && !('wait' in instrumentation)) {
     throw new LockConfigurationError(
@@ -193,7 +194,7 @@ export function checkModuleOptions(
     strategies,
     transactions,
     integrations,
-    // `isEnabled && openTelemetry()` may be false.
+    // A user may write `instrumentation: isEnabled && openTelemetry()`, which can be false.
     instrumentation: instrumentation || undefined,
     defaults: transactions && modules ? withDataSources(defaults, modules) : defaults,
     http,
@@ -201,7 +202,10 @@ export function checkModuleOptions(
   };
 }
 
-/** The warnings of options that have been checked. It takes them as the user wrote them. */
+/**
+ * Returns warnings about options that are valid but probably mistaken. Pass the options as the user wrote them, after they have been
+ * validated.
+ */
 export function moduleOptionWarnings(written: LockModuleSettings, where: string): readonly string[] {
   const factories = [unbound(written, 'strategy') ?? [], Object.values(written.strategies ?? {})].flat();
   const resources = factories.flatMap((factory) => metadataOf(factory).resources ?? []);
@@ -209,14 +213,17 @@ export function moduleOptionWarnings(written: LockModuleSettings, where: string)
   const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
   return [
     ...(retryAfter >= 1_000 ? [inSeconds] : []),
-    // No other name is read, because the options may be an instance of a class with further getters.
+    // Pass only this one option, because the options may be an instance of a class whose other getters must not run.
     ...missingUnits(where, { shutdownTimeout: written.shutdownTimeout }),
     ...missingUnits(`${where}({ defaults })`, written.defaults),
     ...strayQuotes(`A strategy of ${where}`, { resources }),
   ];
 }
 
-/** @throws {LockConfigurationError} Nest's `forRoot` wouldn't copy an option. */
+/**
+ * @throws {LockConfigurationError} an option is a getter or method of a class, which Nest's `forRoot` would drop when it copies the
+ *   options.
+ */
 export function checkCopiedOptions(given: object | null): void {
   const copied = Object.keys(given ?? {});
   const names = Object.keys(OPTIONS).filter((name) => name in (given ?? {}) && !copied.includes(name));
@@ -278,14 +285,14 @@ const ASYNC_OPTIONS: OptionNames<typeof ASYNC_OPTIONS_TYPE> = {
   extraProviders: true,
 };
 
-/** @throws {LockConfigurationError} nothing makes the options, or one would be ignored. */
+/** @throws {LockConfigurationError} there is no `useFactory`, `useClass` or `useExisting`, or an option would be ignored. */
 export function checkAsyncOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
   if (!(options?.useFactory ?? options?.useClass ?? options?.useExisting)) {
     throw new LockConfigurationError(
       'LockModule.forRootAsync needs useFactory, useClass or useExisting. Write { useFactory: () => ({ strategy }) }, or use forRoot.',
     );
   }
-  // Nest drops what it doesn't know.
+  // Nest silently drops unknown options, such as a `strategy` beside `useFactory`.
   const ignored = Object.keys(options).filter((name) => !Object.hasOwn(ASYNC_OPTIONS, name));
   if (ignored.length === 0) return;
   throw new LockConfigurationError(

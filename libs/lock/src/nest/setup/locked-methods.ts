@@ -1,3 +1,4 @@
+/** At startup, finds all locked methods, connects their objects to the application, and checks that the methods' options can work. */
 import type { ModulesContainer } from '@nestjs/core';
 import { checkLowerLocks } from '../../core/decorators/stacked-decorator-check.js';
 import { alwaysTransaction, isNeedlessOptOut } from '../../core/call/transaction-port.js';
@@ -43,26 +44,26 @@ export interface LockedApplication {
   readonly globalInterceptors: readonly object[];
 }
 
-/** What the checks found. */
+/** What the startup has found out about the application's locked methods. */
 export interface Findings {
   readonly methods: readonly LockedMethod[];
-  /** The same locks by their methods and routes. */
+  /** The same locks, grouped by the method or route that takes them. */
   readonly places: readonly LockedPlace[];
   /** Whether one of the methods handles events. */
   readonly hasEvents: boolean;
   readonly warnings: readonly string[];
-  /** Data sources in which locked methods have transactions. Undefined is the default one. */
+  /** The data sources in which locked methods have transactions. Undefined stands for the default data source. */
   readonly dataSources: ReadonlySet<string | undefined>;
-  /** Those of them with fenced transactions. */
+  /** The subset of `dataSources` whose transactions write a fencing token. */
   readonly fencedDataSources: ReadonlySet<string | undefined>;
 }
 
-/** A pause of the garbage collector or a slow network can outlast a shorter lease (milliseconds). */
+/** A `ttl` below this gets a warning, because a pause of the garbage collector or a slow network can outlast such a short lease. */
 const SHORT_TTL = 1_000;
 
 /**
- * Prepares the locked methods of all providers and controllers when the application starts. First it sets the host of
- * objects that Nest did not make. Then it checks the methods.
+ * Prepares the locked methods of all providers and controllers at startup. First it gives the application's `LockHost` to the objects that
+ * Nest has not constructed, and so has not injected. Then it checks the methods.
  *
  * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the
  * same resource.
@@ -79,7 +80,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
     for (const ancestor of lineageOf(owner)) classes.add(ancestor);
     for (const method of methodsOf(owner)) {
       inUse.add(method);
-      // The locks of an interceptor count with those of its route.
+      // The lock of an interceptor is listed with the routes that use the interceptor, further below.
       if (!isLockInterceptor(owner as object))
         places.push([method.label, locksInOrder(owner, method.propertyKey)]);
       if (eventSourceOf((owner as LockableClass).prototype ?? {}, method.propertyKey) !== undefined)
@@ -128,7 +129,10 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   };
 }
 
-/** Sets the host of what a factory makes, because Nest injects nothing there. Nest calls the function in `metatype`. */
+/**
+ * Wraps a provider's factory, so that each object which it creates gets the `LockHost`. Nest injects nothing into the result of a factory.
+ * Nest keeps the factory in `metatype`, and calls it from there.
+ */
 function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication): void {
   const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
   provider.metatype = async (...dependencies: unknown[]) => {
@@ -139,7 +143,10 @@ function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication
   };
 }
 
-/** Replaces an existing host too: a value may come from an application that was closed since. */
+/**
+ * Gives an object the application's `LockHost`. An existing host is replaced, because a `useValue` object may come from a closed
+ * application.
+ */
 function giveHost(instance: object, host: LockHost): void {
   if (Object.isExtensible(instance)) setHost(instance, host);
 }
@@ -177,14 +184,17 @@ function checkOptions({ strategies, options }: LockedApplication, method: Locked
   }
 }
 
-/** Each call checks again, because its strategy may depend on its arguments. */
+/**
+ * Throws if a method has `limit`, and its strategy doesn't support that. Each call checks again, as its strategy may depend on its
+ * arguments.
+ */
 function checkLimits({ strategies, options }: LockedApplication, method: LockedMethod): void {
   if (resolveLockOptions(method.options, options.defaults).limit === undefined) return;
   for (const name of knownStrategiesOf(strategies, method))
     if (strategies.get(name).traits.limits !== true) throw limitsMissing(method.label, name);
 }
 
-/** The names of a method's strategies, without those that only a call's key can tell. */
+/** The names of a method's strategies that are known at startup. A strategy that depends on a call's arguments is left out. */
 function knownStrategiesOf(
   strategies: LockStrategyProvider,
   { options, resources }: LockedMethod,
@@ -195,7 +205,10 @@ function knownStrategiesOf(
   );
 }
 
-/** Calls on different objects share no run. A durable provider is shared by the requests of a tenant. */
+/**
+ * Throws if a method with `batch` is on a request-scoped provider, because calls on different objects never share a run. A durable provider
+ * is fine, because the requests of one tenant share it.
+ */
 function checkBatchScopes(modules: ModulesContainer): void {
   for (const wrapper of wrappersOf(modules)) {
     if (wrapper.isDependencyTreeStatic() || wrapper.isDependencyTreeDurable()) continue;
@@ -208,7 +221,7 @@ function checkBatchScopes(modules: ModulesContainer): void {
   }
 }
 
-/** False if only a call can tell, because its key decides the strategy. */
+/** Whether a method certainly runs in a transaction. False if that depends on a call's key, which decides the strategy. */
 function hasTransaction({ strategies, options }: LockedApplication, method: LockedMethod): boolean {
   if (resolveLockOptions(method.options, options.defaults).transaction !== false) return true;
   return knownStrategiesOf(strategies, method).some(
@@ -217,7 +230,7 @@ function hasTransaction({ strategies, options }: LockedApplication, method: Lock
 }
 
 function isFenced({ strategies }: LockedApplication, method: LockedMethod): boolean {
-  // The resource of a key function is unknown here. Most likely it has the default strategy.
+  // The resource of a key function is unknown at startup. Assume the default strategy, which is the most likely.
   return (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
     const name = strategies.nameForResource(resource, method.options.strategy, true);
     if (name === undefined) return false;
@@ -249,7 +262,7 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
       const others = known.get(resource) ?? [];
       const other = others.find(
         (each) =>
-          // In tests, several names are the same TestLocks.
+          // In tests, several strategy names refer to the same `TestLocks`, so compare the strategies and not their names.
           strategies.get(each.strategy) !== strategies.get(strategy) &&
           ((each.method.options.strategy !== undefined && options.strategy !== undefined) ||
             [each.method, method].some((one) => overrulesProvider(strategies, one, resource))),
@@ -265,7 +278,10 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
   }
 }
 
-/** Whether a method names another strategy than its keys would get anyway. An own provider may split a resource, as by tenant. */
+/**
+ * Whether a method's `strategy` option differs from the strategy that its keys would get without the option. Each key is checked, because a
+ * custom `LockStrategyProvider` may split one resource between strategies, for example by tenant.
+ */
 function overrulesProvider(
   strategies: LockStrategyProvider,
   method: LockedMethod,
@@ -279,7 +295,10 @@ function overrulesProvider(
   );
 }
 
-/** Maps each guard of `patches.ts` to the method that its class has declared, or to undefined if the class inherits the method. */
+/**
+ * `event-consumers.ts` replaces some event handlers with a wrapper. This maps each wrapper to the method that the class itself has
+ * declared, or to undefined if the class inherits the method.
+ */
 export const guardedMethods = new WeakMap<object, object | undefined>();
 
 /** Warnings about locked methods that a class overrides without a lock. */

@@ -6,7 +6,10 @@ import type { LockStrategyProvider } from '../../core/execution/lock-strategy.pr
 import type { LockedPlace } from '../../core/decorators/locked-method-registry.js';
 
 /**
- * A place that takes a key in both ways excludes all others. That is how a key moves without a stop.
+ * Checks that all methods and routes with the same key agree on `normalize`. Otherwise they could lock different spellings of the key.
+ *
+ * A method that locks the key both with and without `normalize` excludes all others, and is allowed. That is how an application changes the
+ * option without stopping its servers.
  *
  * @throws {LockConfigurationError} two places have one template or key function, and different values of `normalize`.
  */

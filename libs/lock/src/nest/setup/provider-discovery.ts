@@ -11,7 +11,7 @@ export interface LockableClass {
   readonly prototype: object | undefined;
 }
 
-/** All providers and controllers: their instances, or the classes of those that are made per request. */
+/** Yields the instance of each provider and controller. A request-scoped provider has no instance yet, so its class is yielded instead. */
 export function* providedBy(modules: ModulesContainer): Iterable<object> {
   for (const wrapper of wrappersOf(modules)) {
     const copies = wrapper.getStaticTransientInstances().map((copy): unknown => copy?.instance);
@@ -30,7 +30,7 @@ export function* wrappersOf(modules: ModulesContainer): Iterable<Wrapper> {
   }
 }
 
-/** Factories that are called again after the start: per request, or per injection. */
+/** The factory providers that Nest calls again after startup, because they are request-scoped or transient. */
 export function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
   for (const wrapper of wrappersOf(modules)) {
     if (wrapper.isFactory && (wrapper.isTransient || !wrapper.isDependencyTreeStatic())) yield wrapper;
@@ -58,7 +58,7 @@ export function lineageOf(owner: unknown): readonly LockableClass[] {
   return lineage;
 }
 
-/** The locked methods of a class and its parents, without those that an override with its own lock replaces. */
+/** The locked methods of a class and its parents. A parent's method is left out if an override has its own lock and never calls `super`. */
 export function methodsOf(owner: unknown): readonly LockedMethod[] {
   const replaced = new Set<string | symbol>();
   return lineageOf(owner).flatMap((ancestor) => {
@@ -82,8 +82,8 @@ export function locksInOrder(owner: unknown, name: string | symbol): readonly Lo
 }
 
 /**
- * Whether a method, or any of a class, calls the parent's method, which takes the lock. Other decorators may hide the text of a
- * method, but not that of its class.
+ * Whether the source text of a method, or of a whole class, calls `super` for the given method, and so takes the parent's lock. A decorator
+ * may replace a method and so hide its source text, but the text of the class still shows the call.
  */
 export function callsParent(code: object, propertyKey: string | symbol): boolean {
   const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);

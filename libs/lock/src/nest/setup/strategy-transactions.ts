@@ -7,8 +7,11 @@ import { strategyFactories, type LockModuleOptions } from './lock-module-options
 type Wish = Pick<LockOptions, 'strategy' | 'transaction'>;
 
 /**
- * The lock of `typeormLock()` is a transaction. So in an application without `transactions`, its calls may have the option
- * `transaction`, and run as they do without that option. The facts of the factories tell this also under `replaceLocks`.
+ * Tells whether a call's strategy itself provides the transaction that the call asks for.
+ *
+ * A lock of `typeormLock()` is a transaction. So even if `LockModule` has no `transactions`, such a call may have the option `transaction`,
+ * and runs just as it would without the option. The class reads the metadata of the strategy factories, so it also works when a test has
+ * replaced the strategies with `replaceLocks`.
  */
 export class OwnTransactions {
   private readonly factories: ReturnType<typeof strategyFactories>;
@@ -28,18 +31,21 @@ export class OwnTransactions {
     );
   }
 
-  /** The same for a method, at the start. Where only a call shows the strategy, any strategy will do. */
+  /** Like `covers`, but for a method at startup. If the strategy depends on a call's arguments, it is enough that any strategy would do. */
   mayCover(resources: readonly string[], wish: Wish): boolean {
     return this.answersOf(resources, wish).every((answers) => answers.includes(true));
   }
 
-  /** Whether a method with `transaction: false` is sure to get a transaction, and that option switches no other one off. */
+  /**
+   * Whether `transaction: false` has no effect on a method: its lock is certainly a transaction, and the option switches off no other
+   * transaction.
+   */
   ignoresFalse(resources: readonly string[], strategy: Wish['strategy']): boolean {
     const wish = { strategy, transaction: this.options.defaults?.transaction || true };
     return this.answersOf(resources, wish).some((answers) => !answers.includes(false));
   }
 
-  /** Per resource of a method, and per strategy that may lock it: whether that lock is the wanted transaction. */
+  /** For each resource of a method, and each strategy that may lock the resource: whether that lock is the requested transaction. */
   private answersOf(resources: readonly string[], wish: Wish): readonly (readonly boolean[])[] {
     const { strategies } = this;
     return (resources.length === 0 ? [''] : resources).map((resource) => {
@@ -52,7 +58,8 @@ export class OwnTransactions {
 
   private isWanted(name: string, resource: string, { strategy, transaction }: Wish): boolean {
     const { factories } = this;
-    // `TestLocks` claim no resources.
+    // In a test, `TestLocks` declare no resources, so every key gets the default strategy. Look for the real factory that declares the
+    // resource.
     const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
     const facts =
       claimants.map(metadataOf).find(({ resources }) => resources?.includes(resource)) ??

@@ -34,16 +34,17 @@ import { missingMembersText, EARLY_RELEASE } from '../../utils/private-members.j
 import { attempt } from '../../utils/provider-proxies.js';
 import { findTypeorm } from '../../data-layers/typeorm/internals/loaded-typeorm.js';
 
-/** For the log of the startup. */
+/** What the patching has to report in the startup log. */
 export interface WatchReport {
-  /** Names what was patched, if anything was. */
+  /** A line that names what was patched. Undefined if nothing was patched. */
   readonly note: string | undefined;
   readonly warnings: readonly string[];
 }
 
 /**
- * Finds the data sources of TypeORM and the hosts of `@nestjs-cls/transactional` among the providers, because neither package
- * may be installed, and patches them. From then on, a lock inside one of their transactions lasts until that ends.
+ * Patches TypeORM's data sources and the `TransactionHost` objects of `@nestjs-cls/transactional`. From then on, a lock that is taken
+ * inside one of their transactions lasts until that transaction ends. Either package may be missing, so the objects are found among the
+ * providers, without an import.
  */
 export function watchTransactions(
   modules: ModulesContainer,
@@ -58,10 +59,10 @@ export function watchTransactions(
     return record;
   };
   const watchHost = (host: TransactionHost): void => {
-    // A host that a test has replaced may have nothing but the methods of its class.
+    // If a test has replaced the host with a mock, the mock may have only the methods of the class, and reading `tx` may throw.
     const tx = attempt((): unknown => host.tx);
     const missing = missingOfHost(host);
-    // Each transaction of such a host is one of the data source, whose patches see it.
+    // If the host uses the TypeORM adapter, each of its transactions belongs to a data source, and the data source's patches see it.
     const record = typeorm && isManager(tx) ? watchSource(sourceOf(tx)) : undefined;
     if (record !== undefined) record.hostContext = { manager: () => host.tx };
     if (!cls) return leaveUnpatched(host);
@@ -92,7 +93,10 @@ export function watchTransactions(
   return { note: patchedText(patched.typeorm.size, patched.cls.size), warnings };
 }
 
-/** Two calls of `TypeOrmModule.forRoot()` without a name make two global modules. Repositories get the first, and the library the last. */
+/**
+ * Marks data sources that share an injection token. Two calls of `TypeOrmModule.forRoot()` without a name create two global modules.
+ * Repositories then get the first data source, and the library gets the last.
+ */
 function noteNamesakes(modules: ModulesContainer): void {
   const sources = new Map<unknown, Source>();
   for (const { isGlobal, exports, providers } of modules.values()) {
@@ -105,7 +109,7 @@ function noteNamesakes(modules: ModulesContainer): void {
   }
 }
 
-/** Until {@link endLatePatches}, data sources that are no providers at the start are patched at their first use. */
+/** From now until {@link endLatePatches}, a data source that is not among the providers at startup is patched when it is first used. */
 export function beginLatePatches(application: object, { typeorm = true }: LockIntegrations = {}): void {
   if (!typeorm || patchingApplications.has(application)) return;
   patchingApplications.add(application);
@@ -116,7 +120,10 @@ export function endLatePatches(application: object): void {
   patchingApplications.delete(application);
 }
 
-/** Takes what a factory has made after the start. In a bundle, nothing else may lead to TypeORM. */
+/**
+ * Patches TypeORM if a provider's factory has created a data source after startup. In a bundled application, that data source may be the
+ * library's only way to reach TypeORM's classes.
+ */
 export function watchMade(made: unknown, { typeorm = true }: LockIntegrations = {}): void {
   if (!isDataSource(made)) return;
   if (typeorm) patchClasses(prototypesOf(made));

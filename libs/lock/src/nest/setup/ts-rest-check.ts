@@ -1,4 +1,7 @@
-/** A method with `@TsRestHandler` only returns its handler, which ts-rest calls later. The package may be missing, so nothing of it is imported. */
+/**
+ * Fails the startup if a method has both `@DistributedLock` and `@TsRestHandler`. Such a method only returns its handler, which ts-rest
+ * calls after the lock has been released. ts-rest may not be installed, so this file imports nothing of it.
+ */
 import { MetadataScanner } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
@@ -18,8 +21,9 @@ export function checkReturnedHandlers(owner: { readonly prototype?: object | und
 }
 
 /**
- * The method whose `@TsRestHandler` has made a route. For several routes, that decorator adds a method `<name>_<routeKey>` for each.
- * The older `@TsRest`, whose method does the work itself, has no `routeKey`.
+ * Given a route's method, returns the name of the method on which the user has put `@TsRestHandler`, or undefined if there is none. For a
+ * contract with several routes, that decorator adds a method `<name>_<routeKey>` for each route. The older `@TsRest` sets no `routeKey`,
+ * and is fine, because its method does the work itself.
  */
 function decoratedName(prototype: object, name: string): string | undefined {
   const method = Reflect.get(prototype, name) as object;

@@ -1,14 +1,15 @@
 /**
- * The ticks of a job of the package `cron` 2.3 to 4. It decides by values only, and reads no clock itself.
+ * Calculates the ticks of a job of the package `cron` 2.3 to 4. The functions get each time as an argument, and never read the clock.
  *
- * Around a change of the clocks, not every instant at which `cron` fires is a tick:
+ * Around a change to or from daylight saving time, not every instant at which `cron` fires is a tick:
  *
- * - **An unnamed time** is none. Since version 4, `0 2 * * *` also fires at the second 01:00 of New York's autumn night.
- * - **A skipped time** keeps its tick. `cron` fires it at the change, or as much later as the clocks were set forward.
- * - **A repeated time** is one tick, the first. A server that starts between the two would fire the second. Exception: a job that
- *   runs at least hourly goes on through the repeated hour.
+ * - **A time that doesn't match the expression** is no tick. Since version 4, `0 2 * * *` also fires at the second 01:00 of New York's
+ *   autumn night.
+ * - **A time that the clocks skip** keeps its tick. `cron` fires that tick at the change, or as much later as the clocks went forward.
+ * - **A time that the clocks repeat** is one tick, at its first occurrence. A server that starts between the two occurrences would fire the
+ *   second one. As an exception, a job that runs at least hourly keeps running through the repeated hour.
  *
- * A **wall time** is what the clocks of the job's zone show, as the milliseconds of the UTC instant that shows the same.
+ * A **wall time** is what the clocks in the job's time zone show, written as the milliseconds of the UTC instant that shows the same.
  */
 import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import type { Timetable } from './timetable.js';
@@ -19,21 +20,21 @@ export interface CronJob {
     /** True for a job that runs once, at the date in `source`. */
     readonly realDate?: boolean;
     readonly source: unknown;
-    /** Reads the expression in the zone of `start`. */
+    /** Returns the next date after `start` at which the job fires. The expression is read in the time zone of `start`. */
     getNextDateFrom(start: DateTime): DateTime;
   };
-  /** Whether its timer is set. Before version 4 it is called `running`. */
+  /** Whether the job's timer is set. Before version 4 of `cron`, this property is called `running`. */
   readonly isActive?: boolean;
   readonly running?: boolean;
   stop(): unknown;
-  /** When its timer fired last. */
+  /** When the job's timer last fired. */
   lastDate(): Date | null | undefined;
   nextDate(): DateTime;
 }
 
-/** Of the package `luxon`. It knows the job's time zone. */
+/** A date of the package `luxon`, as `cron` returns it. The date carries the job's time zone. */
 interface DateTime {
-  /** Minutes by which its zone is ahead of UTC. */
+  /** By how many minutes the date's time zone is ahead of UTC. */
   readonly offset: number;
   readonly zoneName: string | null;
   toMillis(): number;
@@ -41,11 +42,11 @@ interface DateTime {
   plus(milliseconds: number): DateTime;
 }
 
-/** An expression in its time zone. All values are milliseconds. */
+/** A cron expression together with its time zone. All arguments and results are in milliseconds. */
 interface Schedule {
   /** The instant at which `cron` fires next. */
   firingAfter(instant: number): number;
-  /** The next wall time that the expression names. */
+  /** The next wall time that matches the expression. */
   namedAfter(wallTime: number): number;
   offsetAt(instant: number): number;
 }
@@ -56,13 +57,13 @@ const HOUR = 3_600_000;
 const DAY = 24 * HOUR;
 const YEAR = 366 * DAY;
 
-/** Number of ticks among which the two closest are sought. */
+/** How many upcoming ticks `shortestSpan` compares to find the smallest gap between two ticks. */
 const SAMPLED_TICKS = 64;
 
-/** How far from a change of the clocks `cron` can fire at a wrong time. The largest change is two hours. */
+/** How far from a daylight saving change `cron` can fire at a wrong time. No time zone moves its clocks by more than two hours. */
 const MAX_CHANGE_REACH_MS = 3 * HOUR;
 
-/** The tick for which a job has fired at a time. Undefined if that firing is no tick. */
+/** Finds the tick that a job has fired for at `firedAt`. Undefined if `cron` has fired by mistake, around a daylight saving change. */
 export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
   const { realDate, source } = job.cronTime;
   if (realDate === true) return { at: Number(source), until: Number(source) };
@@ -72,9 +73,9 @@ export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
 }
 
 /**
- * The ticks of the time that a job has now.
+ * Builds the timetable for the job's current cron expression or date.
  *
- * @throws {Error} the expression names no time, such as 30 February.
+ * @throws {Error} the expression never matches, such as 30 February.
  */
 export function cronTimetable(job: CronJob): Timetable {
   const { realDate, source } = job.cronTime;
@@ -105,13 +106,13 @@ function dateTimetable(at: number): Timetable {
 
 function nextTick(schedule: Schedule, time: number): Due {
   let at = schedule.firingAfter(time);
-  // Around a change of the clocks, `cron` may answer with a time that is not later.
+  // Around a daylight saving change, `cron` may return a "next" time that is not later than the given time.
   for (let from = time; at <= time || !isTick(schedule, at); at = schedule.firingAfter(from))
     from = Math.max(at, from + SECOND);
   return { at, tick: { at, until: schedule.firingAfter(at) } };
 }
 
-/** By bisection, because thousands of ticks may have been missed. */
+/** Finds the last tick that was due by `time`. This is a binary search, because thousands of ticks may have been missed since `first`. */
 function latestTick(schedule: Schedule, first: Due, time: number): Due {
   let [latest, from, to] = [first, first.at, time];
   while (from < to && latest.tick.until <= time) {
@@ -123,15 +124,15 @@ function latestTick(schedule: Schedule, first: Due, time: number): Due {
   return latest;
 }
 
-/** In wall time, so that the answer is the same on the day before a change of the clocks. */
+/** The smallest gap between two ticks. It is measured in wall time, so that an upcoming daylight saving change doesn't alter the result. */
 function shortestSpan(schedule: Schedule, from: number): number {
   let shortest = Infinity;
   const first = schedule.namedAfter(from);
-  // Such as 29 February. `cron` looks only eight years ahead, and would throw for the next one.
+  // The next tick is years away, as with 29 February. `cron` looks only eight years ahead, and would throw for the tick after that.
   if (first - from > 2 * YEAR) return first - from;
   for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
     const next = schedule.namedAfter(at);
-    // It names one time of the day, so no span is shorter.
+    // A gap of exactly one day means that the expression has one time of day, so no gap can be shorter.
     if (next - at === DAY) return DAY;
     [shortest, at] = [Math.min(shortest, next - at), next];
   }
@@ -149,7 +150,7 @@ function scheduleOf(job: CronJob): Schedule {
   };
 }
 
-/** The last scheduled instant up to a time. A cron only tells the next one, so this looks back further and further. */
+/** Finds the last scheduled instant up to `time`. `cron` can only tell the next instant, so the search starts further and further back. */
 function lastFiring(schedule: Schedule, time: number): Tick {
   let at = Infinity;
   for (let back = SECOND; at > time; back *= 2) at = schedule.firingAfter(time - back);
@@ -159,8 +160,10 @@ function lastFiring(schedule: Schedule, time: number): Tick {
 }
 
 /**
- * `@nestjs/schedule` 6 and newer bring the `cron` that can fire at unnamed times. With 5 and older, an hourly job may not fire in the
- * repeated hour, although that is a tick.
+ * Whether an instant at which `cron` fires counts as a tick, by the rules in this file's header.
+ *
+ * `@nestjs/schedule` 6 and newer use a `cron` that can fire at times which don't match the expression. With version 5 and older, an hourly
+ * job may not fire in the repeated hour, although that hour has a tick.
  */
 function isTick(schedule: Schedule, at: number): boolean {
   const offset = schedule.offsetAt(at);
@@ -182,7 +185,7 @@ function isNamed(schedule: Schedule, wallTime: number): boolean {
   return schedule.namedAfter(wallTime - SECOND) === wallTime;
 }
 
-/** Whether a named time is one of a series that goes on in the next hour. `0 1,2 * * *` is just two times of the day. */
+/** Whether a matching time belongs to a series that continues in the next hour. `0 1,2 * * *` is no series, but just two times of day. */
 function isAtLeastHourly(schedule: Schedule, wallTime: number): boolean {
   if (!isNamed(schedule, wallTime + HOUR)) return false;
   return isNamed(schedule, wallTime - HOUR) || schedule.namedAfter(wallTime) < wallTime + HOUR;

@@ -1,6 +1,9 @@
 /**
- * All that the library knows of `@nestjs/schedule` 3 to 12, which may not be installed: its metadata, its explorer and its
- * registry. The package calls a method as any other caller does, so only its explorer can tell a tick from a manual call.
+ * The adapter for `@nestjs/schedule` 3 to 12. The package may not be installed, so this file imports nothing of it, and finds its metadata,
+ * its explorer and its registry by name.
+ *
+ * The scheduler calls a method just as any other caller does. To tell a tick from a manual call, the library patches the explorer, which is
+ * the class that hands methods to the scheduler.
  */
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
@@ -16,40 +19,43 @@ const NAME = 'SCHEDULER_NAME';
 const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
 
 /**
- * Resolves to the tick that the scheduler fires now. `manual`: the application has fired the job, by `fireOnTick()`. `no tick`: the
- * scheduler has fired it by mistake, around a change of the clocks.
+ * Called when the scheduler calls a method, to find out which tick the call belongs to. Resolves to `manual` if the application has fired
+ * the job with `fireOnTick()`. Resolves to `no tick` if the scheduler has fired the job by mistake, which happens around a change to or
+ * from daylight saving time.
  */
 export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
 
-/** Makes the scheduler's `call` of a method, if this process gets the tick. `args` are the arguments of that call. */
+/** Stands between the scheduler and a method, and runs `call` only if this process gets the tick. `args` are the arguments of that call. */
 export type TickFilter = (tickNow: TickNow, args: readonly unknown[], call: () => unknown) => Promise<void>;
 
-/** What the scheduler does with a method at present. */
+/** The current state of one method in the scheduler: when the method is due, and whether its job is running. */
 export interface Schedule {
   readonly timetable: Timetable;
   /** False if the job is disabled, stopped or deleted. */
   readonly isOn: boolean;
   /** The job's kind and name in the scheduler's registry: `@Cron settle`. */
   readonly name: string;
-  /** During the `initialDelay` of a cron: a time by which the scheduler has started the job. Meanwhile the job counts as on. */
+  /**
+   * Set while a cron job waits out its `initialDelay`: a time by which the scheduler will have started the job. `isOn` is true meanwhile.
+   */
   readonly startsAt?: number;
   stop(): void;
 }
 
-/** The first tick that this process will fire, after a given tick. Null if there is none. */
+/** The first future tick that this process will fire after the given tick. Null if the job will not fire again. */
 export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | null {
   try {
     return schedule?.timetable.nextAfter(Math.max(Date.now(), tick, schedule.startsAt ?? 0)) ?? null;
   } catch {
-    // The package `cron` looks only eight years ahead.
+    // The package `cron` throws if it finds no tick within the next eight years.
     return null;
   }
 }
 
-/** What the library knows of one scheduled method. */
+/** Tells the current tick and the schedule of one method with `@Cron` or `@Interval`. */
 interface Ticks {
   readonly now: TickNow;
-  /** Undefined until the scheduler has the job. */
+  /** Returns undefined until the scheduler has registered the job. */
   schedule(modules: ModulesContainer): Schedule | undefined;
   callEnded?(): void;
 }
@@ -79,12 +85,12 @@ export function isScheduled(instance: object, propertyKey: string | symbol): boo
   return hasAny([CRON, INTERVAL], instance, propertyKey);
 }
 
-/** Whether a method has `@Timeout`. That has no ticks, because each server counts from its own start. */
+/** Whether a method has `@Timeout`. Such a method has no ticks, because each server counts the delay from its own startup. */
 export function hasTimeout(instance: object, propertyKey: string | symbol): boolean {
   return hasAny([TIMEOUT], instance, propertyKey);
 }
 
-/** What a method's `@Cron` or `@Interval` says of its times. Undefined without either, and for a disabled job. */
+/** The times as they are written in a method's `@Cron` or `@Interval`. Undefined if the method has neither, or its job is disabled. */
 export function writtenTimesOf(
   instance: object,
   propertyKey: string | symbol,
@@ -102,18 +108,18 @@ function hasAny(metadata: readonly string[], instance: object, propertyKey: stri
   return typeof method === 'function' && metadata.some((name) => Reflect.hasMetadata(name, method));
 }
 
-/** Whether the application has a scheduler that looks for scheduled methods, as `ScheduleModule.forRoot()` adds one. */
+/** Whether the application imports `ScheduleModule.forRoot()`, which adds the explorer that finds scheduled methods. */
 export function hasScheduler(modules: ModulesContainer): boolean {
   return providersWith('lookupSchedulers', modules).length > 0;
 }
 
-/** Whether the application has a scheduler whose calls {@link filterTicks} can't reach. */
+/** Whether the application has a version of `@nestjs/schedule` that {@link filterTicks} can't patch. */
 export function hasUnknownScheduler(modules: ModulesContainer): boolean {
   const hasExplorer = providersOf(modules).some(({ name }) => name === 'ScheduleExplorer');
   return (hasExplorer || providersWith('getCronJobs', modules).length > 0) && !hasScheduler(modules);
 }
 
-/** What this version of the package lacks to tell the ticks of a scheduled method. */
+/** Names the internals of `@nestjs/schedule` that the library needs to read a method's ticks, and that the installed version lacks. */
 export function missingForTicks(
   modules: ModulesContainer,
   instance: object,
@@ -126,8 +132,10 @@ export function missingForTicks(
 }
 
 /**
- * Makes the scheduler ask a method's filter before each call. It changes the explorer's class, because its object may not be made
- * yet. So `filterOf` must be the same for all applications.
+ * Patches the scheduler, so that each scheduled call of a method passes through the method's filter.
+ *
+ * Nest may not have created the explorer yet, so the patch goes on the explorer's class. All applications in the process share that class,
+ * and so they must all pass the same `filterOf`.
  */
 export function filterTicks(
   modules: ModulesContainer,
@@ -149,7 +157,7 @@ const ticksOf = processGlobal(
   () => new WeakMap<object, Readonly<Record<string | symbol, Ticks>>>(),
 );
 
-/** The schedule of a method with a filter. Undefined if no scheduler has it. */
+/** The current schedule of a method that {@link filterTicks} has wrapped. Undefined if no scheduler has registered the method. */
 export function scheduleOf(
   modules: ModulesContainer,
   instance: object,
@@ -158,7 +166,7 @@ export function scheduleOf(
   return ticksOf.get(instance)?.[propertyKey]?.schedule(modules);
 }
 
-/** What the scheduler gets in place of a method. */
+/** Builds the function that the scheduler gets in place of a method. The function has the method's metadata, and calls the filter. */
 function filtered(filter: TickFilter, instance: object, propertyKey: string): Method {
   const method = (instance as Methods)[propertyKey];
   const scheduled: Method = async (...args) => {
@@ -176,7 +184,7 @@ function filtered(filter: TickFilter, instance: object, propertyKey: string): Me
   return scheduled;
 }
 
-/** Of two decorators on one method, the scheduler uses the upper one. */
+/** If a method has both `@Cron` and `@Interval`, the scheduler uses the upper decorator. */
 function isCron(method: Method): boolean {
   if (!Reflect.hasMetadata(CRON, method)) return false;
   return (
@@ -184,13 +192,16 @@ function isCron(method: Method): boolean {
   );
 }
 
-/** `SchedulerType.CRON`. */
+/** The value of `SchedulerType.CRON` in `@nestjs/schedule`. */
 const CRON_TYPE = 1;
 
-/** A job without a name gets one, by which the registry tells whether it has been deleted. */
+/**
+ * Reads the ticks of a method with `@Interval`. An unnamed job gets a random name, so that the library can look the job up in the
+ * scheduler's registry and see whether the application has deleted it.
+ */
 function intervalTicks(scheduled: Method): Ticks {
   const { timeout } = (Reflect.getMetadata(INTERVAL, scheduled) ?? {}) as { readonly timeout?: unknown };
-  // As setInterval reads it.
+  // Like `setInterval`, treat an invalid period, or one below 1 ms, as 1 ms.
   const period = Math.trunc(Number(timeout)) >= 1 ? Math.trunc(Number(timeout)) : 1;
   const timetable = new IntervalTimetable(period);
   const name = (Reflect.getMetadata(NAME, scheduled) as string | undefined) ?? randomUUID();
@@ -211,21 +222,24 @@ function intervalTicks(scheduled: Method): Ticks {
   return { now: () => Promise.resolve(timetable.fire(Date.now()).tick), schedule };
 }
 
-/** By how much the scheduler's timer may be late. */
+/** How late the scheduler's timer for `initialDelay` may fire. */
 const MAX_TIMER_LAG_MS = 500;
 
-/** Asks the running job, because the application can change its time. So a job without a name gets one. */
+/**
+ * Reads the ticks of a method with `@Cron`. The application can change a job's time with `setTime()`, so the ticks come from the running
+ * job and not from the decorator. An unnamed job gets a random name, so that the library can find the job in the scheduler's registry.
+ */
 function cronTicks(scheduled: Method): Ticks {
   const options = Reflect.getMetadata(CRON, scheduled) as CronOptions;
   const name = options.name || randomUUID();
   Reflect.defineMetadata(CRON, { ...options, name }, scheduled);
   const seen = new WeakSet<Date>();
-  // An application that imports the scheduler twice has two jobs of the name.
+  // If an application imports the scheduler twice, there are two jobs with this name.
   const jobsIn = (modules: ModulesContainer): readonly CronJob[] =>
     registriesOf(modules).flatMap((registry) => registry.getCronJobs().get(name) ?? []);
   let jobs: readonly CronJob[] = [];
   const now: TickNow = async (modules) => {
-    // A job that is due at its start fires before it is registered.
+    // A job that is due at the moment it starts fires before the scheduler has registered it. Let the registration happen first.
     await Promise.resolve();
     jobs = jobsIn(modules);
     const [fired] = jobs
@@ -233,11 +247,12 @@ function cronTicks(scheduled: Method): Ticks {
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
     if (fired === undefined) return 'manual';
-    // Later, because a job that has missed its next tick fires twice at once, with one date.
+    // A job that has missed its next tick fires twice at once, with the same date. Mark the date as seen only after both calls.
     queueMicrotask(() => seen.add(fired.firing));
     return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
-  // With `waitForCompletion`, a firing during a call makes no call of its own. The next manual call must not be taken for it.
+  // With `waitForCompletion`, a job that fires while its method still runs doesn't call the method again. Mark that firing as seen, or the
+  // next manual call would be mistaken for a tick.
   const callEnded = (): void => {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);
@@ -267,7 +282,9 @@ function cronTicks(scheduled: Method): Ticks {
   return { now, schedule, callEnded };
 }
 
-/** Undefined for an expression that names no time, which only a job that isn't started can have. */
+/**
+ * Returns undefined if the cron expression never matches, such as 30 February. Only a job that isn't started can have such an expression.
+ */
 function timetableOf(job: CronJob): Timetable | undefined {
   try {
     return cronTimetable(job);
@@ -276,7 +293,7 @@ function timetableOf(job: CronJob): Timetable | undefined {
   }
 }
 
-/** A job that runs once stops by itself when it fires. */
+/** Whether a cron job is started. A job for a single date stops itself when it fires, and still counts as started after that. */
 function isOn(job: CronJob): boolean {
   const { realDate, source } = job.cronTime;
   return (
@@ -286,7 +303,7 @@ function isOn(job: CronJob): boolean {
 
 const registries = new WeakMap<ModulesContainer, readonly Provider[]>();
 
-/** The providers are sought once, because each job asks every second. */
+/** The application's `SchedulerRegistry` instances. The search is cached, because each job checks its schedule every second. */
 function registriesOf(modules: ModulesContainer): readonly Registry[] {
   const providers = registries.getOrInsertComputed(modules, () => providersWith('getCronJobs', modules));
   return providers.map(({ instance }) => instance as Registry);
@@ -302,7 +319,7 @@ function providersOf(modules: ModulesContainer): readonly Provider[] {
   return [...modules.values()].flatMap(({ providers }) => [...providers.values()]);
 }
 
-/** By a method, because a bundler may rename classes. */
+/** Finds the providers whose class has the given method. The class name is no help, because a bundler may rename classes. */
 function providersWith(
   method: keyof Explorer | keyof Registry,
   modules: ModulesContainer,

@@ -1,14 +1,6 @@
 /**
- * `catchUp`: finds out what became of a tick that this process has not run, and runs a missed one late.
- *
- *     the job starts, or changes its schedule ──┐
- *     the store was unavailable at a tick ──────┼──► review the latest tick ──missed, and in the window──► claim ──► run
- *     a claim was busy, but no process has it ──┘
- *
- * - A late run takes the tick's ordinary claim, which outlasts the window. So it never repeats a run, with or without a record.
- * - A busy claim proves nothing, because a restarted Redis refuses all locks for a while. So a review goes on until the record or
- *   the claim says that the tick is taken, or the window ends.
- * - A tick that a server tried to run is not caught up, even if that run failed, crashed or was interrupted.
+ * Implements the option `catchUp`. If this process has not run a tick, a **review** finds out whether another process has. If none has, and
+ * the tick is still within the `catchUp` window, this process runs the tick late.
  */
 import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -19,25 +11,26 @@ import { isClaimed, type Due, type Tick } from '../../../core/features/jobs/tick
 import type { JobRecorder } from './job-recorder.js';
 import { isClaimKept } from './tick-claims.js';
 
-/** How long the process that has a tick gets to record that. */
+/** How much time the process that has claimed a tick gets to write to the job's record, before this process reads the record. */
 const RECORD_DELAY_MS = 500;
 
-/** The pauses between the reviews of one tick. They double. */
+/** The pause between two reviews of one tick starts at the minimum, and doubles up to the maximum. */
 const MIN_PAUSE_MS = 250;
 const MAX_PAUSE_MS = 4_000;
 
 export interface ReviewedJob {
   readonly strategy: LockStrategy;
-  /** As the store sees them. */
+  /** The job's keys, in the form in which the store locks them. */
   readonly keys: readonly string[];
   /** In milliseconds. */
   readonly catchUp: number;
-  /** False once the job has other keys, or the shut-down has begun. */
+  /** Returns false once the job's keys have changed, or the shutdown has begun. */
   isCurrent(): boolean;
-  /** Claims a tick and starts its run. Resolves to whether it has got the tick. */
+  /** Claims a tick and starts its run. Resolves to whether this process has got the claim. */
   runLate(due: Due): Promise<boolean>;
 }
 
+/** Checks whether one job's latest tick has run anywhere, and runs a missed tick late. */
 export class TickReview {
   private reviewTimer: NodeJS.Timeout | undefined;
   private skipTimer: NodeJS.Timeout | undefined;
@@ -47,7 +40,9 @@ export class TickReview {
     private readonly job: ReviewedJob,
   ) {}
 
-  /** Reviews the latest tick, again and again while that is in doubt, and at most for the length of the window. */
+  /**
+   * Reviews the latest tick after `delay`. While the result is unclear, the review is repeated, at most until the `catchUp` window ends.
+   */
   start(delay = 0, endsAt = Date.now() + delay + this.job.catchUp): void {
     if (!this.job.isCurrent()) return;
     const review = async (): Promise<void> => {
@@ -59,7 +54,7 @@ export class TickReview {
     this.reviewTimer = setTimeout(() => void review(), delay).unref();
   }
 
-  /** Checks that another process has a tick whose claim was busy. */
+  /** Called when this process has skipped a tick because the claim was busy. Starts a review unless another process really has the tick. */
   afterSkip(tick: Tick): void {
     if (this.skipTimer !== undefined) return;
     const check = async (): Promise<void> => {
@@ -70,11 +65,11 @@ export class TickReview {
     this.skipTimer = setTimeout(() => void check().catch(() => this.start()), RECORD_DELAY_MS).unref();
   }
 
-  /** For `fireTick`: whether a tick that was missed this many milliseconds ago would run. */
+  /** For the test helper `fireTick`: whether the job would catch up a tick that was missed `late` milliseconds ago. */
   async wouldCatchUp(late: number): Promise<boolean> {
     if (!this.isInWindow(late)) return false;
     const record = await this.recorder.read();
-    // Without a scheduler, no start has left a record.
+    // A test without a scheduler has no record, because only the scheduler's jobs write one at startup. Such a job still catches up.
     return record === undefined ? this.recorder.job.schedule() === undefined : record.stoppedAt === undefined;
   }
 
@@ -83,7 +78,7 @@ export class TickReview {
     clearTimeout(this.skipTimer);
   }
 
-  /** Resolves to whether the latest tick is settled. */
+  /** Reviews the latest tick once. Resolves to true if nothing is left to do, and to false if the review must be repeated. */
   private async review(): Promise<boolean> {
     const { job, recorder } = this;
     const record = job.isCurrent() ? await recorder.read() : undefined;
@@ -92,7 +87,8 @@ export class TickReview {
     if (!record || !first || !timetable) return true;
     const now = Date.now();
     if (first.at > now) {
-      // An interval starts again with each process, so the one that would have fired then may be gone.
+      // The recorded next tick is still to come. But each process starts an `@Interval` timer anew, and the process that would have fired
+      // then may be gone. If this process won't fire in that slot, review the tick once it is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, LONGEST_TIMER));
       return true;
@@ -104,13 +100,14 @@ export class TickReview {
       isClaimKept(due.tick) &&
       recorder.scheduleText === record.schedule;
     if (!isInTime()) return true;
-    // The run would be skipped, and use up the tick. The holder may be a server that has just died.
+    // While the job's key is held, a late run would be skipped and would use up the tick. The holder may be a server that has just died, so
+    // try again later.
     const states = await Promise.all(job.keys.map(async (key) => job.strategy.inspect?.(key)));
     if (states.some((state) => state?.held)) return false;
     return !isInTime() || job.runLate(due);
   }
 
-  /** Tells the record if a process has claimed a tick, and resolves to whether one has. */
+  /** Asks the store whether any process has claimed the tick, and if so, writes that to the job's record. Resolves to whether one has. */
   private async noteClaim(tick: Tick): Promise<boolean> {
     if (!(await isClaimed(this.job.strategy, this.recorder.job.key, tick))) return false;
     await this.recorder.tell({ kind: 'claimed elsewhere', tick: tick.at });

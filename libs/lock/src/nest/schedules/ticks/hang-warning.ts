@@ -1,5 +1,6 @@
 /**
- * One warning per run of a job that may hang. By a timer, because with `waitForCompletion` the scheduler fires no further tick.
+ * Logs one warning for a job's run that takes so long that it may hang. The warning has its own timer, and can't rely on the next tick,
+ * because with `waitForCompletion` the scheduler doesn't call a job while its run lasts.
  *
  * Every job with `@Cron` or `@Interval` gets the warning, even with `oncePerTick: false`.
  */
@@ -10,7 +11,7 @@ import { OVERDUE_AFTER_MS } from '../../../core/features/jobs/job-status.js';
 import { duration } from '../../../observe/watch/model/formatting.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
 
-/** The run of one tick, which begins now. */
+/** A run of a job that is about to begin. */
 export interface JobRun {
   readonly label: string;
   readonly tick: number;
@@ -18,13 +19,16 @@ export interface JobRun {
   readonly holdAtMost: number | undefined;
 }
 
-/** When the run makes its job overdue. Undefined without a next tick, and with `holdAtMost`, which ends the lock of a run that hangs. */
+/**
+ * The time from which the job counts as overdue if this run is still going. Undefined if the job has no next tick. Also undefined with
+ * `holdAtMost`, because that option ends the lock of a run that hangs.
+ */
 export function overdueTimeOf({ tick, schedule, holdAtMost }: JobRun): number | undefined {
   const next = holdAtMost === undefined ? nextTickOf(schedule, tick) : null;
   return next === null ? undefined : next.at + OVERDUE_AFTER_MS;
 }
 
-/** The caller clears the timer when the run ends. */
+/** Starts the timer for the warning. The caller must clear the timer when the run ends. */
 export function planHangWarning(run: JobRun, overdueAt = overdueTimeOf(run)): NodeJS.Timeout | undefined {
   const startedAt = Date.now();
   const limit = overdueAt === undefined ? run.holdAtMost : overdueAt - startedAt;

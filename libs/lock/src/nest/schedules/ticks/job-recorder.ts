@@ -9,30 +9,30 @@ import type { Due } from '../../../core/features/jobs/tick.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
 import { RecordedRun } from './recorded-run.js';
 
-/** How long a run waits for its start to be recorded. Without that, a crash in its first lines would leave no trace. */
+/** How long a run waits for its start to be recorded. If it didn't wait, a crash in the method's first lines would leave no trace. */
 const MAX_START_DELAY_MS = 250;
 
-/** The schedule of a job that only `fireTick` fires. */
+/** The schedule text in the record of a job that has no scheduler, and that only a test fires with `fireTick`. */
 const NO_SCHEDULE = 'none';
 
 export interface RecordedJob {
-  /** Its keys, in one text. */
+  /** The job's keys, joined into one string. */
   readonly key: string;
   readonly label: string;
   readonly strategy: string;
   readonly ttl: number;
-  /** Undefined if no scheduler has it. */
+  /** Returns undefined if no scheduler has registered the job. */
   schedule(): Schedule | undefined;
-  /** The schedules of the application's other jobs with this key. */
+  /** The schedule texts of the application's other jobs that have the same key. */
   siblings(): readonly string[];
 }
 
-/** Tells the record of one job what this process does with it. `features/jobs/stored-job.ts` describes the record. */
+/** Writes what this process does with one job to the job's record in the store. `features/jobs/stored-job.ts` describes the record. */
 export class JobRecorder {
   private readonly writer: RecordWriter;
-  /** What the record was last told of the schedule. */
+  /** The state of the schedule that this process has last written to the record. */
   private told: { readonly kind: 'scheduled' | 'stopped' | 'disabled'; readonly text: string } | undefined;
-  /** The runs that have not told their end. */
+  /** The runs whose outcome has not been recorded yet. */
   private readonly runs = new Set<RecordedRun>();
 
   constructor(
@@ -47,7 +47,8 @@ export class JobRecorder {
   }
 
   /**
-   * Tells the record if the application has changed, stopped or started the job. The scheduler has no event for that.
+   * Writes to the record if the application has changed, stopped or started the job since the last call. The scheduler has no event for
+   * such changes, so this method is polled.
    *
    * @returns whether the job has just begun to fire by its present schedule.
    */
@@ -84,7 +85,7 @@ export class JobRecorder {
     return run;
   }
 
-  /** Resolves when the store has the fact, or the first try has failed. */
+  /** Adds an event to the job's record. Resolves when the store has the event, or when the first attempt to write it has failed. */
   tell(fact: JobFact): Promise<void> {
     const { label, strategy } = this.job;
     const job = { label, strategy, schedule: this.scheduleText };
@@ -97,18 +98,21 @@ export class JobRecorder {
     });
   }
 
-  /** The first tick that lies in the future and after a given one. Null if there is none. */
+  /** The first future tick after the given tick. Null if the job will not fire again. */
   nextAfter(tick: number): Due | null {
     return nextTickOf(this.job.schedule(), tick);
   }
 
-  /** The record, with all that this process has told it. Undefined if there is none for the present schedule. */
+  /** Reads the job's record, including this process's own events. Undefined if there is no record for the job's current schedule. */
   async read(): Promise<StoredJob | undefined> {
     const { jobs } = await this.writer.read();
     return jobs.find(({ schedule }) => schedule === this.scheduleText);
   }
 
-  /** Resolves when the record has all that can be told now, or that has failed, and at the latest after a second. */
+  /**
+   * Writes the pending events, and the outcomes of runs that are just ending. Resolves when that has succeeded or failed, or after a
+   * second.
+   */
   flush(): Promise<void> {
     const ends = [...this.runs].filter((run) => run.isEnding).map((run) => run.ended);
     return this.waitFor(
@@ -117,14 +121,16 @@ export class JobRecorder {
     );
   }
 
-  /** Tells the record that the runs which still go on end with the application. */
+  /** At shutdown, records the runs that are still going as `interrupted`, and writes the remaining events. */
   async close(): Promise<void> {
     for (const run of this.runs) if (!run.isEnding) void run.abandon();
     await this.flush();
     void this.writer.close();
   }
 
-  /** Deletes the record, because the job has another key now. It would become overdue. */
+  /**
+   * Deletes the record after the job's key has changed. Nothing would write to the old record again, so it would be reported as overdue.
+   */
   async forget(): Promise<void> {
     await this.writer.close();
     if (this.told === undefined) return;
@@ -134,7 +140,7 @@ export class JobRecorder {
     ).catch(() => undefined);
   }
 
-  /** Doesn't wait at all behind a write that has already taken longer than the limit. */
+  /** Waits for a write for at most `limit` ms. If an earlier write has already been pending for longer, this doesn't wait at all. */
   private async waitFor(limit: number, writing: Promise<void>): Promise<void> {
     if (this.writer.lag < limit) await withTimeout(limit, writing);
   }

@@ -7,28 +7,28 @@ import type { StoredRun } from '../../../core/features/jobs/stored-job.js';
 import type { Due } from '../../../core/features/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-call-observer.js';
 
-/** A shorter `ttl` would make a busy process look dead. */
+/** The lowest `ttl` for a run's heartbeat. With a shorter `ttl`, a process that is merely busy would look dead in the job's record. */
 const MIN_TTL_MS = 1_000;
 
-/** The job of a run. */
+/** What a run needs of its job in order to write to the job's record. */
 export interface RunRecorder {
   readonly label: string;
   readonly ttl: number;
-  /** The job's next tick. Undefined if the run says nothing about the schedule. */
+  /** The job's next tick, or null if there is none. Undefined for a run of `fireTick`, which says nothing about the schedule. */
   next(): Due | null | undefined;
   tell(fact: JobFact): Promise<void>;
 }
 
 /**
- * One claimed tick, as its record sees it.
+ * Follows the run of one claimed tick, and writes its state to the job's record. While the run lasts, a heartbeat repeats `running`.
  *
  *     begin ──► running ──┬─ the key is held ──► skipped
- *               (again    ├─ the call ends ────► succeeded, failed
- *               in time)  └─ the lock is lost ─► interrupted, also if the method goes on
+ *               (with a   ├─ the call ends ────► succeeded, failed
+ *               heartbeat)└─ the lock is lost ─► interrupted, also if the method goes on
  */
 export class RecordedRun implements CallWatcher {
   readonly label: string;
-  /** Resolves when it has told its end. */
+  /** Resolves when the run has ended, and its outcome has been handed to the job's record. */
   readonly ended: Promise<void>;
   asksAgain: CallWatcher['asksAgain'];
   private markEnded!: () => void;
@@ -39,7 +39,7 @@ export class RecordedRun implements CallWatcher {
   private hasEntered = false;
   private isLost = false;
   private isSettled = false;
-  /** The locked call. Resolves to its error, if it has one. */
+  /** Resolves when the locked call settles: to the call's error, or to undefined if the call has succeeded. */
   private call: Promise<{ readonly error: unknown } | undefined> | undefined;
 
   constructor(
@@ -54,18 +54,18 @@ export class RecordedRun implements CallWatcher {
     this.facts = { id: randomBytes(9).toString('base64url'), tick, server, startedAt: Date.now(), overdueAt };
   }
 
-  /** Whether its call is over or has released its locks, so that its end is about to be told. */
+  /** Whether the locked call has settled or has released its locks, so that the run's outcome is about to be recorded. */
   get isEnding(): boolean {
     return this.isSettled || (this.lease?.isReleased === true && !this.lease.isLost);
   }
 
-  /** Resolves when the first write has succeeded or failed. */
+  /** Records the run as `running`, and starts the heartbeat. Resolves when that first write has succeeded or failed. */
   begin(): Promise<void> {
     this.heartbeat = setInterval(this.beat, this.ttl / 3).unref();
     return this.tell('running');
   }
 
-  /** Calls the method, and settles as it does. */
+  /** Calls the job's method, settles as the method does, and records the outcome afterwards. */
   async run(method: () => unknown, asksAgain: CallWatcher['asksAgain']): Promise<void> {
     this.asksAgain = asksAgain;
     let failure: { readonly error: unknown } | undefined;
@@ -93,14 +93,14 @@ export class RecordedRun implements CallWatcher {
   }
 
   entered(lease: Lease | undefined): void {
-    // A decorator above the lock may call again.
+    // A decorator above the lock, such as a retry, may call the method again. Stop listening to the previous lease.
     this.lease?.signal.removeEventListener('abort', this.beat);
     this.hasEntered = true;
     this.lease = lease;
     lease?.signal.addEventListener('abort', this.beat);
   }
 
-  /** Tells that it is interrupted, because it has lost its lock or the application ends. */
+  /** Records the run as `interrupted`, because the run has lost its lock or the application is shutting down. */
   abandon(): Promise<void> {
     this.isLost = true;
     this.stopBeating();
@@ -117,7 +117,7 @@ export class RecordedRun implements CallWatcher {
   }
 
   private async end(outer: { readonly error: unknown } | undefined): Promise<void> {
-    // A decorator above the lock may not wait for the call.
+    // A decorator above the lock may return without awaiting the locked call. The run ends only when that call has settled.
     const failure = (await this.call) ?? outer;
     this.stopBeating();
     const isSkipped = this.call !== undefined && !this.hasEntered && failure === undefined;

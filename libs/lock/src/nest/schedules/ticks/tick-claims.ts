@@ -1,6 +1,6 @@
 /**
- * The claim of a tick: the lock `@tick:<at>-<until>:<key>`, taken with a long `holdAtLeast` and released at once. Processes of
- * all releases must agree on this key.
+ * Claims a tick, so that only one server runs it. A claim is the lock `@tick:<at>-<until>:<key>`, which is taken with a long `holdAtLeast`
+ * and released at once. The format of this key must not change, because servers with different releases run side by side.
  *
  *     try ──granted──► run
  *      │ ▲──── pause ◄──┬── unavailable
@@ -8,12 +8,12 @@
  *      │                └── busy, within one `ttl` of the store's return
  *      └──busy──► skip
  *
- * - A second try causes no second run, because the store grants a claim once, unless it has lost its data.
- * - A try without an answer may have reached the store. Until that is undone or expires, the claim looks busy to all servers.
- * - No try begins after `MAX_RETRY_MS`, once the next tick is due, or during the shut-down.
+ * - A retry can't cause a second run, because the store grants a claim only once, unless the store has lost its data.
+ * - A try that got no response may still have reached the store. Until that try is undone or expires, the claim looks busy to all servers.
+ * - No try begins after `MAX_RETRY_MS`, once the next tick is due, or during the shutdown.
  *
- * If the last try gets no answer, the job warns, and rejects with `LockUnavailableError`. A claim expires 10 minutes after the next tick,
- * and after 24 days at the latest. A store that is restored from a backup may have forgotten it.
+ * If the last try gets no response, the job logs a warning and rejects with `LockUnavailableError`. A claim expires 10 minutes after the
+ * next tick, and after 24 days at the latest. A store that is restored from a backup may have lost the claim.
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate as nextTurn } from 'node:timers/promises';
@@ -22,20 +22,23 @@ import { LockBusyError, LockLostError, LockUnavailableError } from '../../../con
 import { releaseLease, type LockRequest, type LockStrategy } from '../../../contracts/lock-strategy.js';
 import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../../core/features/jobs/tick.js';
 
-/** For how long a claim is tried again. A suspended database needs seconds to wake. */
+/** For how long a process retries a claim. A suspended serverless database needs seconds to wake up. */
 const MAX_RETRY_MS = 60_000;
 
-/** The pauses between the tries. They double. */
+/** The pause between two tries starts at the minimum, and doubles up to the maximum. */
 const MIN_PAUSE_MS = 100;
 const MAX_PAUSE_MS = 1_000;
 
-/** The claims that are under way. The shut-down waits for them, because no other server runs a tick that this one has claimed. */
+/**
+ * Tracks the claims that are in progress. The shutdown waits for them, because once this server has claimed a tick, no other server will
+ * run that tick.
+ */
 export class OpenClaims {
   private readonly closing = new AbortController();
   private readonly open = new Set<Promise<unknown>>();
 
   constructor() {
-    // Every claim that pauses adds a listener, and Node warns of more than ten.
+    // Every claim that pauses before a retry adds an abort listener, and Node would warn of a leak above ten listeners.
     setMaxListeners(0, this.signal);
   }
 
@@ -43,7 +46,7 @@ export class OpenClaims {
     return this.signal.aborted;
   }
 
-  /** Aborts when the shut-down begins. */
+  /** Aborts when the shutdown begins. */
   get signal(): AbortSignal {
     return this.closing.signal;
   }
@@ -55,7 +58,9 @@ export class OpenClaims {
     return claiming;
   }
 
-  /** Refuses further claims, and ends the retries. Resolves when the methods of the last claims have been called. */
+  /**
+   * Stops new claims and all retries. Resolves when the pending claims have settled, and the methods of granted claims have been called.
+   */
   async close(): Promise<void> {
     this.closing.abort();
     if (this.open.size === 0) return;
@@ -64,20 +69,22 @@ export class OpenClaims {
   }
 }
 
-/** One process's wish to run one tick. */
+/** The parameters with which one process claims one tick. */
 export interface Claim {
   readonly strategy: LockStrategy;
-  /** The job's keys, in one text. */
+  /** The job's keys, joined into one string. */
   readonly key: string;
   readonly tick: Tick;
   readonly ttl: number;
-  /** Absent for a single try. */
+  /** If this is absent, the claim is tried only once. */
   readonly retries?: TickRetries | undefined;
   /** Whether to try again while the store is unavailable. */
   readonly waitsForStore: boolean;
 }
 
-/** The time in which one process tries again for one tick: first for its claim, and then for the job's key. */
+/**
+ * Paces and limits the retries of one process for one tick. The retries of the claim and then those of the job's key share one deadline.
+ */
 export class TickRetries {
   private readonly endsAt = performance.now() + MAX_RETRY_MS;
   private delay = MIN_PAUSE_MS;
@@ -93,7 +100,7 @@ export class TickRetries {
     if (!this.mayTryIn(this.delay)) return false;
     await pause(this.delay, this.signal);
     this.delay = Math.min(2 * this.delay, MAX_PAUSE_MS);
-    // The process may have been paused for longer.
+    // Check again, because the process may have been suspended for longer than the pause.
     return this.mayTryIn(0);
   }
 
@@ -104,7 +111,7 @@ export class TickRetries {
   }
 }
 
-/** Such a refusal doesn't show that another server has the tick. */
+/** Whether the store has rejected a lock because it has just restarted. Such an error doesn't show that another server has the tick. */
 export function isGracePeriod(refusal: unknown): boolean {
   return refusal instanceof LockBusyError && refusal.isGracePeriod === true;
 }
@@ -114,16 +121,18 @@ function claimDuration({ at, until }: Tick): number {
   return Math.min(until - at + MAX_CLOCK_ERROR_MS, LONGEST_TIMER);
 }
 
-/** Whether a claim that was made on time would still stand. After that, a free claim doesn't show that the tick has not run. */
+/**
+ * Whether a claim that was made on time would not have expired yet. After that expiry, a free claim doesn't prove that the tick never ran.
+ */
 export function isClaimKept(tick: Tick): boolean {
   return Date.now() < tick.at + claimDuration(tick);
 }
 
 /**
- * Resolves to whether this process has got the tick.
+ * Claims a tick in the store. Resolves to true if this process has got the tick, and to false if the claim is taken.
  *
- * @throws {LockUnavailableError} the store did not answer the last try.
- * @throws {LockBusyError} the last try has met a grace period.
+ * @throws {LockUnavailableError} the store did not respond to the last try.
+ * @throws {LockBusyError} the store was still in its grace period after a restart at the last try.
  */
 export async function claimTick({
   strategy,
@@ -134,7 +143,8 @@ export async function claimTick({
   waitsForStore,
 }: Claim): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  // Until when a busy claim may be an earlier try of this process. Undefined while the store is unavailable.
+  // After a try without a response, a busy claim may be this process's own try, which expires within one `ttl`. This is the time until
+  // which a busy claim is retried for that reason. It is undefined while the store is unavailable.
   let doubtEndsAt: number | undefined = -Infinity;
 
   for (;;) {
@@ -154,14 +164,14 @@ export async function claimTick({
   }
 }
 
-/** Resolves to undefined if the claim stands, or else to an error that a later try may not have. */
+/** Tries the claim once. Resolves to undefined on success, or to an error that a retry might not get. Rejects with any other error. */
 async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<Error | undefined> {
   try {
     const lease = await strategy.acquire(request);
     try {
       await lease.transaction?.commit();
     } finally {
-      // The claim stands without it.
+      // A failed release is harmless, because the claim is in the store already.
       await releaseLease(lease, true).catch(() => undefined);
     }
     return undefined;
@@ -175,7 +185,7 @@ async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<E
   }
 }
 
-/** On the global timers, as the scheduler is, so that the fake timers of a test move both. */
+/** Sleeps until the time is over or the signal aborts. Like the scheduler, it uses the global timers, so a test's fake timers move both. */
 function pause(duration: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const end = (): void => {

@@ -1,10 +1,13 @@
 /**
- * Refuses two jobs that take each other's ticks. They do if they fire at the same time, will also fire next at the same time, and
+ * Detects two jobs that would take each other's ticks, so that only one of the two would run. Two jobs collide if they fire at the same
+ * time, will also fire next at the same time, and are **rivals**. Jobs are rivals in two cases:
  *
- * - have the same key. They make the same claim, so a `waitTime` doesn't help.
- * - or share a lock for which one of them doesn't wait. A claim has the key as it was typed, so `job:A` and `job:a` both get theirs.
+ * - The jobs have the same key. Both then request the same claim, so a `waitTime` doesn't help.
+ * - The jobs share a lock, and one of them doesn't wait for that lock. A claim uses the key as it was typed, so `job:A` and `job:a` each
+ *   get their own claim, but then compete for one lock.
  *
- * The start looks ahead. A tick that it can't foresee, as after `setTime()`, fails when the second job fires it.
+ * At startup, the check looks ahead in the schedules, and a collision fails the startup. A collision that can't be foreseen, such as one
+ * after `setTime()`, throws when the second job fires the tick.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -13,7 +16,7 @@ import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import { labelOf } from '../../../core/decorators/method-wrapping.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
 
-/** Enough to pass a week of daily ticks. Each step costs milliseconds. */
+/** How many steps the check looks ahead in two schedules. Eight steps cover a week of daily ticks, and each step costs milliseconds. */
 const MAX_STEPS = 8;
 
 interface Method {
@@ -21,15 +24,15 @@ interface Method {
   readonly propertyKey: string | symbol;
 }
 
-/** A job, and where it claims its ticks. */
+/** A job, with the key and the strategy by which the job claims its ticks. */
 export interface Claimant {
   readonly method: Method;
-  /** Its keys in one text, as its claims have them. */
+  /** The job's keys joined into one string, as they appear in its claims. */
   readonly key: string;
-  /** Its keys as the store locks them. */
+  /** The job's keys, in the form in which the store locks them. */
   readonly locks: readonly string[];
   readonly strategy: string;
-  /** Whether it waits for another job's run. */
+  /** Whether the job's `waitTime` lets it wait for the lock while another job runs. */
   readonly waits: boolean;
 }
 
@@ -38,7 +41,7 @@ interface ScheduledJob {
   claimant(): Claimant | undefined;
 }
 
-/** @throws {LockConfigurationError} the schedules of two rivals will meet. */
+/** @throws {LockConfigurationError} two rival jobs are scheduled for the same tick. */
 export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
   const jobs = all.flatMap((job) => {
     const { schedule } = job;
@@ -46,17 +49,18 @@ export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
     return schedule === undefined || claimant === undefined ? [] : { ...claimant, schedule };
   });
   for (const [index, job] of jobs.entries()) {
-    // The scheduler keeps only one job of a name.
+    // Two jobs with the same name can't collide, because the scheduler keeps only one of them.
     const others = jobs.slice(0, index).filter(({ schedule }) => schedule.name !== job.schedule.name);
     const rival = others.find((other) => areRivals(other, job) && willMeet(other.schedule, job.schedule));
     if (rival !== undefined) throw clashOf(rival, job);
   }
 }
 
+/** Remembers the last tick of each job, to detect at run time the collisions that the startup couldn't foresee. */
 export class SharedTicks {
   private readonly lastFired = new Map<Method, Claimant & { readonly tick: Tick }>();
 
-  /** @throws {LockConfigurationError} a rival has just fired this tick. */
+  /** @throws {LockConfigurationError} a rival job has just fired the same tick. */
   noteFiring(job: Claimant, tick: Tick): void {
     for (const other of this.lastFired.values())
       if (areRivals(other, job) && isDeepStrictEqual(other.tick, tick)) throw clashOf(other, job);
@@ -87,7 +91,7 @@ function areRivals(one: Claimant, other: Claimant): boolean {
   if (one.method === other.method || one.strategy !== other.strategy) return false;
   if (one.key !== other.key)
     return !(one.waits && other.waits) && one.locks.some((lock) => other.locks.includes(lock));
-  // Two objects of one class are one job, as when two modules list a service.
+  // If two modules list the same service, its method exists on two objects. That is one job, and no collision.
   const { instance, propertyKey } = other.method;
   return one.method.propertyKey !== propertyKey || one.method.instance.constructor !== instance.constructor;
 }
@@ -104,7 +108,10 @@ function willMeet(one: Schedule, other: Schedule): boolean {
 
 const foreseen = new WeakMap<Schedule, readonly { readonly after: number; readonly next: Due }[]>();
 
-/** Remembers the ticks, because each job is compared with all others of its key. Twenty nightly jobs would delay the start by seconds. */
+/**
+ * The next tick of a schedule, with a cache. Each job is compared with all other jobs of its key, so without the cache twenty nightly jobs
+ * would delay the startup by seconds.
+ */
 function tickAfter(schedule: Schedule, after: number): Due | null {
   const known = foreseen.get(schedule) ?? [];
   const found = known.find((each) => each.after <= after && after < each.next.at);

@@ -1,7 +1,7 @@
 /**
- * One job with ticks in one process. Every server's scheduler fires each tick, so the job claims the tick in the store, and runs
- * only if it gets the claim. If its strategy keeps records, `job-recorder.ts` writes the job's record, and `catch-up.ts` catches up
- * missed ticks.
+ * Runs one scheduled job once per tick across all servers. Every server's scheduler fires each tick, so the job first claims the tick in
+ * the store, and calls its method only if it gets the claim. If the job's strategy keeps records, `job-recorder.ts` writes the job's
+ * record, and `catch-up.ts` runs missed ticks late.
  */
 import type { ModulesContainer } from '@nestjs/core';
 import type { OwnJob } from '../../../contracts/job-record.js';
@@ -41,29 +41,31 @@ export interface JobParts {
   readonly claims: OpenClaims;
 }
 
-/** A job's method, with its lowest lock decorator. */
+/** A job's method. The fields of `LockedMethod` describe the lowest lock decorator on the method. */
 export interface JobMethod extends LockedMethod {
   readonly instance: object;
   readonly key: MethodKey;
   /** In milliseconds. */
   readonly catchUp: number | undefined;
-  /** The lock of `@ExclusiveJob`. Another decorator may stand below that. */
+  /** The lock of `@ExclusiveJob` itself. It is not the lowest lock if the method has another lock decorator below `@ExclusiveJob`. */
   readonly jobLock: LockedMethod;
 }
 
-/** A tick of `fireTick`, which is none of the schedule. */
+/** A tick that a test fires with `fireTick`. Such a tick is not part of the job's schedule. */
 export interface TestTick extends Tick {
   readonly isTest: true;
-  /** No server was up for it, and they find it this many milliseconds late. */
+  /** Simulates a missed tick: no server was up when the tick was due, and the servers notice that this many milliseconds later. */
   readonly late?: number;
 }
 
-/** What a job locks. A key function may answer differently each time. */
+/**
+ * A job's current keys, and everything that depends on them. A key function may return other keys later, and the target is then replaced.
+ */
 interface Target {
-  /** The keys in one text. */
+  /** The keys, joined into one string. */
   readonly key: string;
   readonly keys: readonly string[];
-  /** The keys as the store locks them. */
+  /** The keys in the form in which the store locks them. */
   readonly locks: readonly string[];
   readonly event: LockEvent;
   readonly strategy: LockStrategy;
@@ -73,19 +75,22 @@ interface Target {
   readonly review?: TickReview;
 }
 
-/** A job whose next tick is at least this far away logs each tick that it skips. */
+/** If a job's ticks are at least this far apart, the job logs a warning whenever it skips a tick because its key is held. */
 const MIN_RARE_SPAN_MS = 3_600_000;
 
 const SKIP_WARNING_INTERVAL_MS = 60_000;
 
-/** The watcher of a run whose strategy keeps no records wants to know only of refusals. */
+/** Empty callbacks for a run whose strategy keeps no records. The observer of such a run only decides whether to retry a busy key. */
 const UNRECORDED = { called: (): void => undefined, entered: (): void => undefined };
 
 export class TickJob {
   private target: Target | undefined;
   private hasStarted = false;
   private readonly skipWarnings = new Throttle(SKIP_WARNING_INTERVAL_MS);
-  /** The ticks that run without their claim, by `whenUnavailable: 'run'`. Another server may run them, too. */
+  /**
+   * The ticks that run without a claim, because the store was down and the job has `whenUnavailable: 'run'`. Other servers may run them
+   * too.
+   */
   private readonly unclaimed = new WeakSet<Tick>();
 
   /** @param all - the jobs of the application */
@@ -96,14 +101,15 @@ export class TickJob {
     private readonly sharedTicks: SharedTicks,
   ) {}
 
-  /** The options of its claims and its record. */
+  /** The lock options that apply to the job's claims and to its record. */
   get options(): ResolvedLockOptions {
     return this.optionsFor(this.firstKey);
   }
 
   /**
-   * A tick is claimed in the store of the method's lowest decorator. That of `@ExclusiveJob` counts only if the lowest decorator's
-   * would exclude no other process. Servers that choose differently would each run the tick.
+   * A method may have a second lock decorator below `@ExclusiveJob`, with another strategy. Ticks are normally claimed with the strategy of
+   * the lowest decorator. The strategy of `@ExclusiveJob` is used only if the lowest one locks within a single process. All servers must
+   * choose alike, or each of them would run the tick.
    */
   private claimsByUpperLock(key: string): boolean {
     const {
@@ -115,12 +121,12 @@ export class TickJob {
     return isLocal(method) && !isLocal(method.jobLock);
   }
 
-  /** Undefined if no scheduler has the job. */
+  /** Undefined if no scheduler has registered the job. */
   get schedule(): Schedule | undefined {
     return scheduleOf(this.app.modules, this.method.instance, this.method.propertyKey);
   }
 
-  /** What the live page shows until it has a record. Undefined if no scheduler has it. */
+  /** What the dashboard shows of the job until the job has a record. Undefined if no scheduler has registered the job. */
   get summary(): OwnJob | undefined {
     const { target, schedule } = this;
     if (target === undefined || schedule === undefined) return undefined;
@@ -128,7 +134,10 @@ export class TickJob {
     return { key: target.key, label, strategy, schedule: schedule.timetable.text };
   }
 
-  /** The name of its strategy. If its keys can't be made yet, that of its key's first segment. */
+  /**
+   * The name of the job's strategy, and whether that strategy keeps job records. If the job's keys can't be resolved yet, the strategy is
+   * chosen by the first segment of the key.
+   */
   home(): { readonly strategy: string; readonly keepsRecords: boolean } {
     const { strategies } = this.app;
     const strategy =
@@ -136,7 +145,7 @@ export class TickJob {
     return { strategy, keepsRecords: jobStoreOf(strategies.get(strategy)) !== undefined };
   }
 
-  /** Its present keys. Undefined if they can't be made yet: a tick then reports the error. */
+  /** Resolves the job's current keys. Returns undefined if that throws, because the next tick will report the error. */
   tryTarget(): Target | undefined {
     try {
       return this.targetOf(this.method.key.resolve(this.method.instance, []));
@@ -145,38 +154,39 @@ export class TickJob {
     }
   }
 
-  /** Undefined if its keys can't be made yet. */
+  /** Describes the job for the collision check. Undefined if the job's keys can't be resolved yet. */
   claimant(): Claimant | undefined {
     const target = this.tryTarget();
     return target && this.claimantOf(target);
   }
 
-  /** Called when the application has started, and has set its schedules. */
+  /** Called after the application's bootstrap hooks, in which the application may have changed the job's schedule. */
   start(): void {
     this.hasStarted = true;
     this.look();
   }
 
-  /** Looks for a change of the schedule. */
+  /** Records any change of the job's schedule. If the job has just begun to fire on a new schedule, this also looks for a missed tick. */
   look(): void {
     if (!this.hasStarted || this.app.claims.isClosed) return;
     if (!this.target?.recorder?.noteSchedule()) return;
-    // A late run waits for the cron's `initialDelay`, too.
+    // Like a normal run, a late run must not start before the cron job's `initialDelay` is over.
     this.target.review?.start(Math.max(0, (this.schedule?.startsAt ?? 0) - Date.now()));
   }
 
   /**
    * Calls the method if this process gets the tick.
    *
-   * `@nestjs/schedule` logs the error if this rejects. A direct call or `fireOnTick()` is no tick: it takes the lock, but isn't recorded.
+   * If this rejects, `@nestjs/schedule` logs the error. A direct call of the method, or one by `fireOnTick()`, doesn't come here: such a
+   * call takes the lock, but claims no tick and isn't recorded.
    */
   async fire(tick: Tick | TestTick, args: readonly unknown[], call: () => unknown): Promise<void> {
     const target = this.targetOf(this.keysOfTick(args));
-    // Another server can still run it.
+    // The application is shutting down. Leave the tick unclaimed, so that another server can run it.
     if (this.app.claims.isClosed) return;
     if (target === undefined) return void (await call());
     this.look();
-    // A late tick of `fireTick` runs only if `catchUp` allows that, and the job wasn't stopped.
+    // A test can simulate a missed tick with `fireTick`. That tick runs only if `catchUp` allows it, and the job wasn't stopped.
     if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
       return;
     this.sharedTicks.noteFiring(this.claimantOf(target), tick);
@@ -188,12 +198,12 @@ export class TickJob {
     }
   }
 
-  /** Resolves when the record has what this process knows, or after a second. */
+  /** Resolves when this process's pending events are written to the job's record, or after a second at the latest. */
   async flush(): Promise<void> {
     await this.target?.recorder?.flush();
   }
 
-  /** Writes the last events. */
+  /** At shutdown, stops catching up, and writes the remaining events to the job's record. */
   async close(): Promise<void> {
     this.target?.review?.stop();
     await this.target?.recorder?.close();
@@ -205,7 +215,7 @@ export class TickJob {
     return { method, key, locks, strategy, waits: waitTime > holdAtLeast };
   }
 
-  /** Only its first segment, until the keys can be made. */
+  /** The job's first key. Until the keys have been resolved, this is only the first segment of the key. */
   private get firstKey(): string {
     return this.target?.keys[0] ?? this.method.resources[0] ?? '';
   }
@@ -216,13 +226,16 @@ export class TickJob {
     const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
     const options = resolveLockOptions(chosen.options, app.defaults);
     if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
-    // `catchUp` needs every claim, even if one of the two locks may be left out.
+    // `catchUp` relies on every run having a claim. So the claim is optional only if both locks have `whenUnavailable: 'run'`.
     return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
   }
 
   /**
-   * A decorator above the lock may supply the key's values, as for each tenant. The tick is then claimed by the key as it is written.
-   * With `holdAtLeast` it isn't claimed: that keeps the others out per key, and servers may have different tenants.
+   * The keys by which a tick is claimed.
+   *
+   * The key may not be resolvable yet, because a decorator above the lock supplies the arguments, for example once for each tenant. The
+   * tick is then claimed by the key's template. If such a job has `holdAtLeast`, the tick is not claimed at all: `holdAtLeast` already
+   * keeps other servers out of each key, and the servers may have different tenants.
    */
   private keysOfTick(args: readonly unknown[]): readonly string[] {
     const { instance, key, label, catchUp, jobLock } = this.method;
@@ -237,7 +250,8 @@ export class TickJob {
 
   private targetOf(typed: readonly string[]): Target | undefined {
     const { key: methodKey, options, jobLock } = this.method;
-    // Claims and records are stored data. They have a key as it was typed, unless a placeholder fills it under a written `normalize: true`.
+    // Claims and records are stored data, so the form of their key must not change. They use the key as it was typed. The key is normalized
+    // only if its template has a placeholder, and the decorator itself has `normalize: true`.
     const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
     const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
     const keys = [...new Set(given)].sort();
@@ -320,7 +334,9 @@ export class TickJob {
     return new TickRetries(tick, this.app.claims.signal);
   }
 
-  /** The shut-down waits until the method has been called. */
+  /**
+   * Waits for the claim, and runs the method if the claim was granted. A shutdown that begins meanwhile waits until the method is called.
+   */
   private async claimAndRun(
     target: Target,
     tick: Tick | TestTick,
@@ -335,10 +351,10 @@ export class TickJob {
         options: { holdAtMost },
         schedule,
       } = this;
-      // A tick of `fireTick` is none of the schedule, so its record shows the time of that call as its `tick`.
+      // A tick of `fireTick` is not part of the schedule, so the record shows the time of that call as the run's `tick`.
       const timed = 'isTest' in tick ? undefined : { label, tick: tick.at, schedule, holdAtMost };
       const overdueAt = timed && overdueTimeOf(timed);
-      // This creates the job's record again if it was deleted, as the start of a server does.
+      // If the job's record was deleted, this creates the record again, just as a server's startup does.
       const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
         const warning = timed && planHangWarning(timed, overdueAt);
@@ -357,7 +373,10 @@ export class TickJob {
     await start?.();
   }
 
-  /** The job's key can be in a grace period after the claim was granted, for example on another node of a Cluster. */
+  /**
+   * Called when the tick is claimed, but the job's own key couldn't be acquired. Resolves to whether to try again. That is the case if the
+   * key is in a grace period, for example because it lives on another node of a Redis Cluster than the claim, and that node has restarted.
+   */
   private async asksAgain(
     refusal: unknown,
     target: Target,
@@ -374,10 +393,11 @@ export class TickJob {
   }
 
   /**
-   * No other server runs a tick that this one has claimed. A frequent job stays quiet, because it skips on purpose: it outlasts its
-   * tick, or makes way for rarer work. But a job of the same key that is at least as frequent can take each of its ticks.
+   * Warns that this server has claimed a tick but skips it, because the job's key is held. No other server will run that tick, and the tick
+   * is not run later, even with `waitForCompletion`.
    *
-   * A skipped tick is not run later, even with `waitForCompletion`.
+   * A frequent job normally doesn't warn, because it skips on purpose: its previous run is still going, or it makes way for rarer work. It
+   * does warn if another job with the same key is at least as frequent, because that job can take away every tick.
    */
   private warnOfSkip({ locks, strategy }: Target, tick: Tick, { key }: LockBusyError): void {
     const isRival = (job: TickJob): boolean => {
@@ -405,7 +425,10 @@ export class TickJob {
     );
   }
 
-  /** Resolves to whether this process has got the tick. It logs the error of the run, as the scheduler does. */
+  /**
+   * Claims a missed tick and starts its run. Resolves to whether this process got the claim. An error of the run is logged, as the
+   * scheduler would do.
+   */
   private async runLate(target: Target, { at, tick }: Due): Promise<boolean> {
     const { instance, propertyKey, label } = this.method;
     const logger = new Logger('DistributedLock');
@@ -414,7 +437,7 @@ export class TickJob {
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
     const claiming = this.claim(target, tick);
-    // The process may have been paused since its review.
+    // The process may have been suspended since the review. If an earlier claim could have expired by now, the tick may have run already.
     const isOwn = claiming.then(
       (isGranted) => isGranted && isClaimKept(tick),
       () => false,
@@ -431,7 +454,7 @@ function noKeyToCatchUp(label: string, cause: unknown): LockKeyError {
   );
 }
 
-/** Milliseconds until the next tick. A job that runs once has none. */
+/** The milliseconds from a tick to the next one. Infinity for a job that runs only once. */
 function spanOf({ at, until }: Tick): number {
   return until - at || Infinity;
 }
