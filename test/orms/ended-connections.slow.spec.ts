@@ -8,7 +8,7 @@ import { LockError } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { Pool } from 'pg';
 import postgres from 'postgres';
-import { answerTo } from '../../libs/lock/src/nest/http/lock-http-answers';
+import { errorResponseOf } from '../../libs/lock/src/nest/http/lock-http-answers';
 import { rowsOf } from '../../libs/lock/src/sql/rows';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { eventually } from '../support/eventually';
@@ -173,7 +173,7 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
 
       it('is named in the HTTP answer, instead of a lost lock', async () => {
         const answerOf = (work: () => unknown) =>
-          locked(work).catch((error: LockError) => answerTo(error, {}));
+          locked(work).catch((error: LockError) => errorResponseOf(error, {}));
         expect([
           await answerOf(async () => kill(await sessionOf())),
           await answerOf(() => statements.cause('lose the reply', /commit\b/)),
@@ -245,7 +245,9 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
       it('is not blamed for a procedure that commits', async () => {
         await bench.dataSource.query('CREATE PROCEDURE finish() COMMIT');
         const error = await locked(() => db.execute('CALL finish()')).catch((each: unknown) => each);
-        expect(answerTo(error as LockError, {}).message).toContain('A statement ended the transaction early');
+        expect(errorResponseOf(error as LockError, {}).message).toContain(
+          'A statement ended the transaction early',
+        );
       });
 
       it('fails a call that reads an iterator', async () => {

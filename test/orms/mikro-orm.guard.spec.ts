@@ -10,7 +10,7 @@ import {
 import type { EntityManager } from '@mikro-orm/postgresql';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
-import { outsideFailed } from '../../libs/lock/src/nest/schedules/tick-context';
+import { runOutsideFailedCalls } from '../../libs/lock/src/nest/schedules/tick-context';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
 import { CreateRequestContext, Transactional } from '@mikro-orm/decorators/legacy';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
@@ -374,7 +374,7 @@ describeWithTwin('MariaDB', `mikroOrmTransactions with ${Utils.getORMVersion()}`
     const due = gate();
     let tick: Promise<void> | undefined;
     const failing = locked(async () => {
-      tick = due.passed.then(() => outsideFailed(() => locked(sell)));
+      tick = due.passed.then(() => runOutsideFailedCalls(() => locked(sell)));
       const show = await read();
       show.sold += 10;
       em.persist(Object.assign(new Seat(), { id: 9, show }));

@@ -17,7 +17,7 @@ interface ModuleOptions {
  * @param isUsed - whether any locked method has a transaction
  * @throws {LockConfigurationError} a locked method has a transaction, and all of its calls would throw.
  */
-export function checkSetUp(
+export function checkMikroOrmSetup(
   modules: ModulesContainer,
   orm: MikroOrm,
   source: LayerSource,
@@ -38,9 +38,9 @@ export function checkSetUp(
   // Only a call can show whether it has a request context. A seed script, for example, may create none.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
-    if (hasFork) throw new LockConfigurationError(FIXED_FORK);
+    if (hasFork) throw new LockConfigurationError(FIXED_FORK_MESSAGE);
     if (needsContext && Reflect.get(orm.em.getContext(false) ?? {}, 'global') === true)
-      throw new LockConfigurationError(NO_CONTEXT);
+      throw new LockConfigurationError(NO_CONTEXT_MESSAGE);
   };
   if (isUsed && hasFork) source.checkCall();
 }
@@ -56,10 +56,10 @@ function isFork(instance: unknown, { em }: MikroOrm): boolean {
 
 const OPTIONS_TOKEN = 'Symbol(mikro-orm-module-options)';
 
-const NO_CONTEXT =
+const NO_CONTEXT_MESSAGE =
   "MikroOrmModule has a scope, and this call with transaction: true has no request context. So it can't find its caller's " +
   'entity manager, so changes to its arguments and results would be lost. Remove scope, or run each request and job in RequestContext.create().';
 
-const FIXED_FORK =
+const FIXED_FORK_MESSAGE =
   'A provider is a fork of the entity manager of MikroORM. Unless it has useContext: true, it is outside the transaction of a locked ' +
   'call, which neither flushes nor rolls back its changes. Inject the entity manager of the ORM, and fork it in the service that needs that.';

@@ -12,21 +12,21 @@ import { identityOfMikroOrm, isMikroOrm } from '../../data-layers/mikro-orm/mikr
 import { identityOfSequelize, isSequelize } from '../../data-layers/sequelize/sequelize-context.js';
 import { layerSourceOf } from '../../transactions/layers/layer-observer.js';
 import type { LockModuleOptions } from '../setup/lock-module-options.js';
-import { checkSetUp } from './mikro-orm-check.js';
+import { checkMikroOrmSetup } from './mikro-orm-check.js';
 
 /** Patches the clients, so that their statements pass the guards, and a lock inside one of their transactions lasts until the commit. */
 export function watchOtherOrms(modules: ModulesContainer, { integrations }: LockModuleOptions): void {
   for (const instance of instancesOf(modules)) watchClientsOf(instance, integrations);
 }
 
-export interface OrmFindings {
+export interface OrmCheckReport {
   /** Lines for the startup log. */
   readonly notes: readonly string[];
   /**
    * Set if every lock must have the option `transaction`, as with MikroORM. This is the error's message, without the method's name at its
    * start.
    */
-  readonly whyChoose: string | undefined;
+  readonly missingChoiceMessage: string | undefined;
 }
 
 /** @throws {LockConfigurationError} a locked method could lose updates, or announce rows before they are committed. */
@@ -34,28 +34,30 @@ export function checkOtherOrms(
   modules: ModulesContainer,
   { integrations, defaults }: LockModuleOptions,
   methods: readonly LockedMethod[],
-): OrmFindings {
+): OrmCheckReport {
   const instances = instancesOf(modules);
   const mikroOrms = integrations?.mikroOrm === false ? [] : instances.filter(isMikroOrm);
   const sequelizes = instances
     .filter(isSequelize)
     .flatMap((orm) => layerSourceOf(identityOfSequelize(orm)) ?? []);
-  const wishes = methods.map(({ options }) =>
+  const transactionOptions = methods.map(({ options }) =>
     transactionOf(options.transaction ?? defaults?.transaction, defaults),
   );
-  const hasTransactions = wishes.some(Boolean);
+  const hasTransactions = transactionOptions.some(Boolean);
   let hasLayer = false;
   for (const orm of mikroOrms) {
     const source = layerSourceOf(identityOfMikroOrm(orm));
-    if (source !== undefined) checkSetUp(modules, orm, source, hasTransactions);
+    if (source !== undefined) checkMikroOrmSetup(modules, orm, source, hasTransactions);
     hasLayer ||= source !== undefined;
   }
   if (hasTransactions) for (const source of sequelizes) source.checkCall?.();
-  const whyChoose = mikroOrms.length > 0 ? whyMikroOrmNeedsChoice(hasLayer) : undefined;
-  const silent = methods.filter((_, index) => wishes[index] === undefined).map(({ label }) => label);
-  if (whyChoose !== undefined && silent.length > 0)
-    throw new LockConfigurationError(`${silent.join(', ')} ${whyChoose}`);
-  return { notes: sequelizes.length > 0 ? [WRAPPED] : [], whyChoose };
+  const missingChoiceMessage = mikroOrms.length > 0 ? whyMikroOrmNeedsChoice(hasLayer) : undefined;
+  const withoutOption = methods
+    .filter((_, index) => transactionOptions[index] === undefined)
+    .map(({ label }) => label);
+  if (missingChoiceMessage !== undefined && withoutOption.length > 0)
+    throw new LockConfigurationError(`${withoutOption.join(', ')} ${missingChoiceMessage}`);
+  return { notes: sequelizes.length > 0 ? [SEQUELIZE_PATCH_NOTE] : [], missingChoiceMessage };
 }
 
 function instancesOf(modules: ModulesContainer): readonly unknown[] {
@@ -75,6 +77,6 @@ function whyMikroOrmNeedsChoice(hasLayer: boolean): string {
   );
 }
 
-const WRAPPED =
+const SEQUELIZE_PATCH_NOTE =
   'sequelizeTransactions() has wrapped query() and transaction() of its Sequelize instance, so that the queries of a locked method ' +
   'join its transaction: see docs/reference/integrations.md.';

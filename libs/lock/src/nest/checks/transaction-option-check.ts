@@ -9,27 +9,31 @@ import { jobOf } from '../schedules/method-jobs.js';
 import { type LockedApplication } from '../setup/locked-methods.js';
 import { methodsOf } from '../setup/provider-discovery.js';
 import { classOf } from '../setup/provider-discovery.js';
-import { providedBy } from '../setup/provider-discovery.js';
-import { OwnTransactions } from '../setup/strategy-transactions.js';
+import { providedObjectsOf } from '../setup/provider-discovery.js';
+import { StrategyTransactions } from '../setup/strategy-transactions.js';
 
 /** @throws {LockConfigurationError} a method must say whether it has a transaction. */
-export function checkChoices(
+export function checkTransactionChoices(
   { modules, options, strategies }: Pick<LockedApplication, 'modules' | 'options' | 'strategies'>,
   methods: readonly LockedMethod[],
 ): void {
   if (options.transactions === undefined) return;
-  const own = new OwnTransactions(options, strategies);
-  const refuse = (suspects: readonly LockedMethod[], why: string): void => {
-    const silent = suspects.filter(
+  const strategyTransactions = new StrategyTransactions(options, strategies);
+  const requireOption = (suspects: readonly LockedMethod[], why: string): void => {
+    const withoutOption = suspects.filter(
       ({ options: { transaction, strategy }, resources }) =>
-        transaction === undefined && !own.mayCover(resources, { strategy, transaction: true }),
+        transaction === undefined &&
+        !strategyTransactions.mayCover(resources, { strategy, transaction: true }),
     );
-    if (silent.length > 0)
-      throw new LockConfigurationError(`${[...new Set(silent.map(({ label }) => label))].join(', ')} ${why}`);
+    if (withoutOption.length > 0)
+      throw new LockConfigurationError(
+        `${[...new Set(withoutOption.map(({ label }) => label))].join(', ')} ${why}`,
+      );
   };
   const byDefault = transactionOf(options.defaults?.transaction, options.defaults);
-  if (byDefault === undefined) refuse(methods.filter(guardsRows), UNFENCED);
-  else if (byDefault !== false) refuse([...providedBy(modules)].flatMap(jobsOf), WHOLE_JOB);
+  if (byDefault === undefined) requireOption(methods.filter(guardsRows), UNFENCED_WRITE_MESSAGE);
+  else if (byDefault !== false)
+    requireOption([...providedObjectsOf(modules)].flatMap(jobsOf), JOB_TRANSACTION_MESSAGE);
 }
 
 /**
@@ -45,12 +49,12 @@ function jobsOf(provided: object): readonly LockedMethod[] {
   return methodsOf(classOf(provided)).flatMap(({ propertyKey }) => jobOf(provided, propertyKey)?.lock ?? []);
 }
 
-const UNFENCED =
+const UNFENCED_WRITE_MESSAGE =
   'must say whether to run in a transaction, because LockModule has transactions. Without one, a call that loses its lock can ' +
   'overwrite newer data. Give a short write transaction: true, which a throw rolls back. Give transaction: false to long work, and to ' +
   'a method that writes nothing. To keep all such methods without one, write defaults: { transaction: false }.';
 
-const WHOLE_JOB =
+const JOB_TRANSACTION_MESSAGE =
   'must say whether the whole job is one transaction, because the defaults of LockModule ask for one. A throw would then undo its ' +
   'finished steps, and their locks would last until its end. Give the job transaction: false, and lock each step. Give a short job ' +
   'transaction: true.';

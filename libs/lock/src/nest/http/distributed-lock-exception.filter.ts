@@ -13,7 +13,12 @@ import { logError } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
 import { Throttle } from '../../utils/log-throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
-import { answerTo, type LockHttpAnswer, type LockHttpOptions, type LogLevel } from './lock-http-answers.js';
+import {
+  errorResponseOf,
+  type LockErrorResponse,
+  type LockHttpOptions,
+  type LogLevel,
+} from './lock-http-answers.js';
 
 /** The injection token of the `http` options. */
 export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-options');
@@ -44,20 +49,20 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
   /** @returns the error response for GraphQL and microservices. For HTTP and gateways, this method sends the response itself. */
   catch(error: Error, host: ArgumentsHost): unknown {
     if (!(error instanceof LockError)) throw error;
-    const answer = answerTo(error, this.options);
+    const errorResponse = errorResponseOf(error, this.options);
     switch (host.getType<string>()) {
       case 'http':
         return this.reply(error, host.switchToHttp().getResponse<HttpResponse>());
       case 'graphql':
-        this.log(error, answer.level);
-        return graphqlError(error, answer);
+        this.log(error, errorResponse.level);
+        return graphqlError(error, errorResponse);
       case 'ws':
-        this.log(error, answer.level);
-        return sendToClient(messageOf(error, answer), host);
+        this.log(error, errorResponse.level);
+        return sendToClient(messageOf(error, errorResponse), host);
       case 'rpc':
         // The sender of an event gets no response, so the error is always logged.
-        this.log(error, answer.level ?? 'warn');
-        return throwError(() => messageOf(error, answer));
+        this.log(error, errorResponse.level ?? 'warn');
+        return throwError(() => messageOf(error, errorResponse));
       default:
         // Nest logs and rethrows the error. A queue's consumer must fail, or its message would count as processed.
         return undefined;
@@ -71,7 +76,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
 
   /** @internal Builds the `HttpException` for a lock error. Also logs the error, and sets `Retry-After` on the response. */
   exceptionOf(error: LockError, response: HttpResponse | undefined): HttpException {
-    const { status, message, retryAfter, level } = answerTo(error, this.options);
+    const { status, message, retryAfter, level } = errorResponseOf(error, this.options);
     const raw = response && nodeResponse(response);
     const isLate = raw?.headersSent === true;
     this.log(error, isLate ? (level ?? 'warn') : level);
@@ -111,7 +116,7 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
 }
 
 /** Builds the error for a GraphQL resolver. GraphQL copies the `extensions` of an error into its response. */
-function graphqlError(error: LockError, { message, retryAfter }: LockHttpAnswer): Error {
+function graphqlError(error: LockError, { message, retryAfter }: LockErrorResponse): Error {
   return Object.assign(new Error(message, { cause: error }), {
     extensions: { code: error.code, retryAfter },
   });
@@ -121,12 +126,12 @@ function graphqlError(error: LockError, { message, retryAfter }: LockHttpAnswer)
  * Builds the error for an `@Sse()` route that has already sent its status. Nest logs this error, and `expose` makes Nest send the message
  * to the client.
  */
-export function eventError(error: LockError): Error {
-  const { message } = answerTo(error, {});
+export function eventStreamError(error: LockError): Error {
+  const { message } = errorResponseOf(error, {});
   return Object.assign(new Error(message, { cause: error }), { expose: true, status: 500, statusCode: 500 });
 }
 
-function messageOf({ code }: LockError, { message, retryAfter }: LockHttpAnswer): object {
+function messageOf({ code }: LockError, { message, retryAfter }: LockErrorResponse): object {
   return { status: 'error', code, message, retryAfter };
 }
 

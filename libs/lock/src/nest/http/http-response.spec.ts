@@ -3,7 +3,7 @@ import { IncomingMessage, ServerResponse } from 'node:http';
 import { connect, createServer, type Http2ServerResponse } from 'node:http2';
 import { Socket, type AddressInfo } from 'node:net';
 import { Readable } from 'node:stream';
-import { closed, onHangUp, type HttpResponse } from './http-response.js';
+import { waitForClose, onHangUp, type HttpResponse } from './http-response.js';
 
 it('notices over HTTP/2 that the client left before', async () => {
   const server = createServer().listen(0, '127.0.0.1');
@@ -17,7 +17,7 @@ it('notices over HTTP/2 that the client left before', async () => {
   const hungUp = jest.fn();
   onHangUp(response as unknown as HttpResponse, hungUp);
   expect(hungUp).toHaveBeenCalledTimes(1);
-  await closed(response as unknown as HttpResponse);
+  await waitForClose(response as unknown as HttpResponse);
 
   client.destroy();
   server.close();
@@ -37,5 +37,5 @@ it('notices that an answer was sent by an adapter for serverless functions', asy
   };
   response.assignSocket({ ...socket, write } as unknown as Socket);
   Readable.from(['first', 'second']).pipe(response);
-  await closed(response as unknown as HttpResponse);
+  await waitForClose(response as unknown as HttpResponse);
 });

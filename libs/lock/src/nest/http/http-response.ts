@@ -63,7 +63,7 @@ export function onHangUp(response: HttpResponse, hungUp: () => void): () => void
 }
 
 /** Resolves when the response is sent or the client is gone. */
-export async function closed(response: HttpResponse): Promise<void> {
+export async function waitForClose(response: HttpResponse): Promise<void> {
   const raw = nodeResponse(response);
   let stopListening: (() => void) | undefined;
   await new Promise<void>((resolve) => {

@@ -48,7 +48,7 @@ export interface LockHttpOptions {
 }
 
 /** What the client gets for a lock error, and at which level the server logs the error. */
-export interface LockHttpAnswer {
+export interface LockErrorResponse {
   readonly status: number;
   readonly message: string;
   /** In seconds. */
@@ -59,15 +59,15 @@ export interface LockHttpAnswer {
 
 export type LogLevel = 'warn' | 'error';
 
-type Answer = readonly [
+type ResponseTemplate = readonly [
   status: 'busy' | 'lost' | 'unavailable' | number,
   message: string,
   level?: LogLevel | undefined,
 ];
-const INTERNAL: Answer = [500, 'Internal server error', 'error'];
+const INTERNAL: ResponseTemplate = [500, 'Internal server error', 'error'];
 
 /** The client gets fixed messages, because an error's own message would reveal keys, hosts and holders. */
-const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
+const RESPONSES: Readonly<Record<LockErrorCode, ResponseTemplate>> = {
   LOCK_BUSY: ['busy', 'Another request holds the lock. Try again later.'],
   LOCK_LOST: ['lost', 'The lock was lost, and the work may be done. Check before you try again.', 'warn'],
   LOCK_STALE: ['lost', 'A later request has written already. Nothing was written.'],
@@ -79,20 +79,20 @@ const ANSWERS: Readonly<Record<LockErrorCode, Answer>> = {
   LOCK_NOT_OWNED: INTERNAL,
 };
 
-export function answerTo(error: LockError, options: LockHttpOptions): LockHttpAnswer {
+export function errorResponseOf(error: LockError, options: LockHttpOptions): LockErrorResponse {
   const { busy = 423, lost = 409, unavailable = 503, retryAfter = 1 } = options;
-  const [status, message, level] = ANSWERS[error.code];
-  const answer: LockHttpAnswer = {
+  const [status, message, level] = RESPONSES[error.code];
+  const response: LockErrorResponse = {
     status: typeof status === 'number' ? status : { busy, lost, unavailable }[status],
     message,
     retryAfter: status === 'busy' || status === 'unavailable' ? retryAfter : undefined,
     level,
   };
-  if (error instanceof LockLostError) return { ...answer, message: messageOfLoss(error) ?? message };
-  if (!(error instanceof LockBusyError) || error.remainingGracePeriod === undefined) return answer;
+  if (error instanceof LockLostError) return { ...response, message: messageOfLoss(error) ?? message };
+  if (!(error instanceof LockBusyError) || error.remainingGracePeriod === undefined) return response;
   const seconds = Math.max(retryAfter, Math.ceil(error.remainingGracePeriod / 1_000));
   const restarted = `The lock store has just restarted or lost its data. Try again in ${seconds} s.`;
-  return { ...answer, message: restarted, retryAfter: seconds };
+  return { ...response, message: restarted, retryAfter: seconds };
 }
 
 /**

@@ -18,7 +18,7 @@ interface Filters {
 const filters = processGlobal('http-filters', (): Filters => ({ byServer: new WeakMap() }));
 
 /** Registers an application's filter, so that {@link toHttpException} follows that application's `http` option. */
-export function noteFilter(filter: DistributedLockExceptionFilter): void {
+export function registerFilter(filter: DistributedLockExceptionFilter): void {
   const server = filter.httpServer;
   if (server !== undefined) filters.byServer.set(server, (filters.latest = filter));
 }

@@ -29,7 +29,7 @@ export function onEachServer(modules: ModulesContainer, listener: (server: { clo
 }
 
 /** Tells the shutdown whether the application still fetches events from a message broker. */
-export class Consumers {
+export class ConsumerTracker {
   private readonly isOpen = new Map<object, boolean>();
   private hasHandler = false;
 

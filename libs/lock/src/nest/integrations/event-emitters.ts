@@ -43,7 +43,7 @@ function watchEventEmitter(emitter: object): void {
   wrapMethod(emitter, '_on', (add, args: [unknown, unknown, boolean, ListenerOptions?]) => {
     const [event, listener, prepend, options] = args;
     const isWrapped = typeof listener === 'function' && isNeverAwaited(listener as Method, options);
-    return isWrapped ? add(event, unawaited(listener as Method), prepend, options) : add(...args);
+    return isWrapped ? add(event, wrapUnawaitedListener(listener as Method), prepend, options) : add(...args);
   });
 }
 
@@ -65,18 +65,18 @@ function isNeverAwaited(listener: Method, options: ListenerOptions | undefined):
 /**
  * Wraps a listener that nobody awaits, so that it is treated like a listener of `emit()`, even while `emitAsync()` waits for a slower one.
  */
-function unawaited(listener: Method & { readonly _origin?: Method }): Method {
+function wrapUnawaitedListener(listener: Method & { readonly _origin?: Method }): Method {
   function wrapper(this: unknown, ...event: unknown[]): void {
     const result = asListeners(event, () => listener.apply(this, event));
     // If the sender's transaction is rolled back, the listener's locked call rejects. EventEmitter2 drops this promise, so the application
     // can't catch that error.
-    if (result instanceof Promise) void result.catch(logIfTooLate);
+    if (result instanceof Promise) void result.catch(logIfSenderRolledBack);
   }
   // `off(event, listener)` finds a wrapped listener by this property.
   return Object.assign(wrapper, { _origin: listener._origin ?? listener });
 }
 
-function logIfTooLate(error: unknown): void {
+function logIfSenderRolledBack(error: unknown): void {
   if (!(error instanceof LockNotOwnedError)) throw error;
   logFailure(new Logger('DistributedLock'), 'A listener failed, because its sender was rolled back.', error);
 }

@@ -19,7 +19,7 @@ import { onEachServer } from '../integrations/event-consumers.js';
 /**
  * The steps that `LockModule` runs around the application's hooks. A step is called more than once, and must do nothing the second time.
  */
-export interface FirstHooks {
+export interface LifecycleSteps {
   /** Runs before any `onModuleInit` of the application, because locked methods must already work in those hooks. */
   beforeInit(): void;
   /** Runs after all `onModuleInit` hooks, and before leaders, scheduled jobs and requests begin. Failed table checks are repeated here. */
@@ -35,7 +35,7 @@ export interface FirstHooks {
   beforeShutdown(): Promise<void>;
 }
 
-const applications = new WeakMap<ModulesContainer, FirstHooks>();
+const applications = new WeakMap<ModulesContainer, LifecycleSteps>();
 
 /**
  * The applications in which `onApplicationBootstrap` has run for the first of the two modules. The second module then runs
@@ -43,7 +43,7 @@ const applications = new WeakMap<ModulesContainer, FirstHooks>();
  */
 const bootstrapping = new WeakSet<ModulesContainer>();
 
-export function setFirstHooks(modules: ModulesContainer, hooks: FirstHooks): void {
+export function setLifecycleSteps(modules: ModulesContainer, hooks: LifecycleSteps): void {
   applications.set(modules, hooks);
   // In a hybrid application, the consumers of a microservice can start before any lifecycle hook has run.
   onEachServer(modules, () => hooks.beforeInit());

@@ -17,8 +17,8 @@ import {
   LOCK_HTTP_OPTIONS,
   DistributedLockExceptionFilter,
 } from '../http/distributed-lock-exception.filter.js';
-import { TickJobs } from '../schedules/job-registry.js';
-import { OpenClaims } from '../schedules/ticks/tick-claims.js';
+import { TickJobRegistry } from '../schedules/job-registry.js';
+import { PendingClaims } from '../schedules/ticks/tick-claims.js';
 import { completeProvider } from '../setup/custom-strategy-provider.js';
 import { LazyTransactions } from '../setup/lazy-transactions.js';
 import {
@@ -32,7 +32,7 @@ import type { LockTransactions } from '../../contracts/lock-transactions.js';
 import { LockOrderCheck } from '../../core/diagnostics/lock-order-warning.js';
 import { isOpenTransaction } from '../../data-layers/known-clients.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
-import { OwnTransactions } from '../setup/strategy-transactions.js';
+import { StrategyTransactions } from '../setup/strategy-transactions.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 
 /** The injection token of the module's options after they have been validated and parsed. */
@@ -59,7 +59,7 @@ export const PROVIDERS: Provider[] = [
   },
   { provide: LOCK_HOST, useClass: LockHost },
   { provide: LockEvents, useClass: LockEvents },
-  { provide: INSTANCES, useFactory: instancesOf, inject: [ModuleRef] },
+  { provide: INSTANCES, useFactory: createProviderLookup, inject: [ModuleRef] },
   {
     provide: LockStrategies,
     useFactory: (options: LockModuleOptions, resolve: Get) => {
@@ -94,19 +94,19 @@ export const PROVIDERS: Provider[] = [
   },
   {
     provide: LockWatch,
-    useFactory: ({ calls }: LockRuntime, strategies: LockStrategyProvider, jobs: TickJobs) =>
+    useFactory: ({ calls }: LockRuntime, strategies: LockStrategyProvider, jobs: TickJobRegistry) =>
       new LockWatch({ calls, strategies, ownJobs: () => jobs.summaries() }),
-    inject: [LockRuntime, STRATEGY_PROVIDER, TickJobs],
+    inject: [LockRuntime, STRATEGY_PROVIDER, TickJobRegistry],
   },
   {
-    provide: TickJobs,
+    provide: TickJobRegistry,
     useFactory: (
       runtime: LockRuntime,
       strategies: LockStrategyProvider,
       events: LockEvents,
       modules: ModulesContainer,
       { defaults }: LockModuleOptions,
-    ) => new TickJobs({ runtime, strategies, events, modules, defaults, claims: new OpenClaims() }),
+    ) => new TickJobRegistry({ runtime, strategies, events, modules, defaults, claims: new PendingClaims() }),
     inject: [LockRuntime, STRATEGY_PROVIDER, LockEvents, ModulesContainer, CHECKED_OPTIONS],
   },
   {
@@ -116,9 +116,9 @@ export const PROVIDERS: Provider[] = [
       strategies: LockStrategyProvider,
       events: LockEvents,
       watch: LockWatch,
-      jobs: TickJobs,
+      jobs: TickJobRegistry,
     ) => new LockService({ runtime, strategies, events, jobs, list: (options) => watch.list(options) }),
-    inject: [LockRuntime, STRATEGY_PROVIDER, LockEvents, LockWatch, TickJobs],
+    inject: [LockRuntime, STRATEGY_PROVIDER, LockEvents, LockWatch, TickJobRegistry],
   },
   {
     provide: Leaders,
@@ -140,7 +140,7 @@ export function runtimeOf(
   implicitTransaction?: LockRuntimeParts['implicitTransaction'],
 ): LockRuntime {
   const { defaults, instrumentation } = options;
-  const own = new OwnTransactions(options, strategies);
+  const strategyTransactions = new StrategyTransactions(options, strategies);
   const order = isProduction() ? undefined : new LockOrderCheck();
   const coordinator = new TransactionCoordinator(transactions, (arg) =>
     isOpenTransaction(arg, options.integrations),
@@ -153,13 +153,13 @@ export function runtimeOf(
     instrumentation,
     order,
     implicitTransaction: (call, resolved) =>
-      own.covers(call.keys, resolved)
+      strategyTransactions.covers(call.keys, resolved)
         ? (implicitTransaction?.(call, { ...resolved, transaction: false }) ?? false)
         : implicitTransaction?.(call, resolved),
   });
 }
 
-function instancesOf(moduleRef: ModuleRef): Get {
+function createProviderLookup(moduleRef: ModuleRef): Get {
   return <T>(token: unknown): T => {
     let instance: T | undefined;
     try {

@@ -24,7 +24,7 @@ interface ListedApplication {
   readonly defaults: LockDefaults | undefined;
 }
 
-const READ_COMMITTED =
+const READ_COMMITTED_NOTE =
   'On MySQL and MariaDB, the transaction of a locked call uses READ COMMITTED instead of REPEATABLE READ, and so does a transaction ' +
   'that its method begins. See docs/guides/mysql.md.';
 
@@ -39,7 +39,7 @@ export function listLocks(app: ListedApplication, places: readonly ListedPlace[]
     transactions?.isOnMysql?.() === true ||
     strategies.names.some((name) => (strategies.get(name) as RowStrategy).isOnMysql?.());
   // Remove duplicate lines, because several modules may provide the same class.
-  return [describeStrategies(strategies), ...new Set(lines), ...(isOnMysql ? [READ_COMMITTED] : [])];
+  return [describeStrategies(strategies), ...new Set(lines), ...(isOnMysql ? [READ_COMMITTED_NOTE] : [])];
 }
 
 /** The first line of the list, which names each strategy and its scope. It also applies to calls of `LockService`, which have no lines. */
@@ -63,7 +63,7 @@ function describeLock({ strategies, defaults }: ListedApplication, lock: ListedL
   const hasTransaction =
     transaction !== false ||
     keys.some(({ names }) => names.every((name) => strategies.get(name).locksInTransaction === true));
-  const facts = [
+  const details = [
     [...new Set(keys.map(({ names }) => names.map((name) => titleOf(strategies, name)).join(' or ')))].join(
       ' and ',
     ),
@@ -76,7 +76,7 @@ function describeLock({ strategies, defaults }: ListedApplication, lock: ListedL
           ? 'transaction depends on the key'
           : 'no transaction',
   ];
-  return `{${lock.template ?? 'key function'}}: ${facts.join(', ')}`;
+  return `{${lock.template ?? 'key function'}}: ${details.join(', ')}`;
 }
 
 interface ListedKey {

@@ -13,7 +13,7 @@ import { withTimeout } from '../../utils/with-timeout.js';
 import { attempt } from '../../utils/provider-proxies.js';
 import { isFirstPatch } from '../../utils/wrap-method.js';
 import { levelsAround, type Transaction } from '../../transactions/state/transaction.js';
-import { HOLD_MS, JobStarter } from './job-starter.js';
+import { HOLD_DELAY_MS, JobStarter } from './job-starter.js';
 import { findQueues } from './queue-finder.js';
 import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
 import type { Job, JobOptions, Queue, QueuePackage } from './queue-packages.js';
@@ -28,7 +28,7 @@ const MAX_CLOSE_WAIT_MS = 10_000;
  * Code that calls one of these methods of a job waits or polls for the job. So each starts a held job, or the call would wait for its own
  * commit.
  */
-const WAITS_FOR_JOB = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
+const JOB_WAIT_METHODS = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
 
 /** A job, and the starter of its queue. */
 type HeldJob = readonly [Job, JobStarter];
@@ -40,7 +40,7 @@ const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
  * The transactions whose method has listed or counted the jobs of a queue. Their jobs are not held, because the next holder of the lock
  * will read the queue too, perhaps before a held job has been started.
  */
-const lookers = new WeakSet<Transaction>();
+const queueReaders = new WeakSet<Transaction>();
 
 export function holdJobsOfQueues(modules: ModulesContainer): void {
   // A queue with `add` as an own property has a test's spy on it, and is left alone. `attempt` skips a frozen queue, which can't be
@@ -89,30 +89,30 @@ class JobHolder {
     // All methods that list or count jobs go through these two.
     waitBefore(queue, ['getJobs', 'getJobCounts'], () => {
       const transactions = transactionsOfCalls();
-      for (const each of transactions) lookers.add(each);
+      for (const each of transactions) queueReaders.add(each);
       return startHeld(transactions);
     });
     // A script that has added thousands of jobs may close its application before all of them are started.
     waitBefore(queue, ['close'], () => {
-      const finishing = this.starter.finishing();
+      const finishing = this.starter.pendingStarts();
       return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
     });
   }
 
   private optionsToSend(given: JobOptions | undefined, transaction?: Transaction): JobOptions | undefined {
     // A worker may add a job again with the stored options of a job that was held. The new job must not inherit that delay.
-    const options = given?.delay === HOLD_MS ? { ...given, delay: 0 } : given;
+    const options = given?.delay === HOLD_DELAY_MS ? { ...given, delay: 0 } : given;
     return transaction && this.queuePackage.canHold({ ...this.queue.defaultJobOptions, ...options })
-      ? { ...options, delay: HOLD_MS }
+      ? { ...options, delay: HOLD_DELAY_MS }
       : options;
   }
 
   /** @param adding - what `add()` or `addBulk()` has returned. If a test spies on the method, this may be any value. */
   private holdAdded(adding: unknown, transaction: Transaction | undefined): unknown {
     if (transaction === undefined) return adding;
-    return Promise.resolve(adding).then(async (answer) => {
-      await this.hold([answer].flat().filter(hasHoldDelay), transaction);
-      return answer;
+    return Promise.resolve(adding).then(async (added) => {
+      await this.hold([added].flat().filter(hasHoldDelay), transaction);
+      return added;
     });
   }
 
@@ -125,7 +125,7 @@ class JobHolder {
     heldJobs.set(transaction, held);
     for (const job of jobs) {
       held.set(job, this.starter);
-      waitBefore(job, WAITS_FOR_JOB, () => (held.delete(job) ? start([[job, this.starter]]) : undefined));
+      waitBefore(job, JOB_WAIT_METHODS, () => (held.delete(job) ? start([[job, this.starter]]) : undefined));
     }
     return undefined;
   }
@@ -133,14 +133,14 @@ class JobHolder {
   /** `getJob()` returns a new object for a held job. Waiting on that object must start the job, just as waiting on the original does. */
   private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
     if (!hasHoldDelay(fetched)) return;
-    waitBefore(fetched, WAITS_FOR_JOB, () =>
+    waitBefore(fetched, JOB_WAIT_METHODS, () =>
       startHeld(transactions, ([job, starter]) => job.id === fetched.id && starter === this.starter),
     );
   }
 }
 
 function hasHoldDelay(job: unknown): job is Job {
-  return (job as Partial<Job> | null | undefined)?.opts?.delay === HOLD_MS;
+  return (job as Partial<Job> | null | undefined)?.opts?.delay === HOLD_DELAY_MS;
 }
 
 /** Wraps methods of an object, so that each calls `first` beforehand, and waits for it if `first` returns a promise. */
@@ -151,7 +151,7 @@ function waitBefore(object: object, names: readonly string[], first: () => Promi
 
 function writingTransaction(): Transaction | undefined {
   return transactionsOfCalls().findLast(
-    (each) => each.mayHaveWritten && isPending(each) && !lookers.has(each),
+    (each) => each.mayHaveWritten && isPending(each) && !queueReaders.has(each),
   );
 }
 

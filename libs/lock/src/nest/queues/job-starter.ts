@@ -6,7 +6,7 @@ import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue
  * The delay with which a held job is added. The job starts by itself after this time if the process dies, or if the transaction lasts
  * longer. The number is odd on purpose, so that a held job can be recognized by its delay.
  */
-export const HOLD_MS = 59_993;
+export const HOLD_DELAY_MS = 59_993;
 
 /** How long later jobs wait while one job is being started. A single dead connection in a pool must not block the whole queue. */
 const MAX_PROMOTION_MS = 10_000;
@@ -29,7 +29,7 @@ export class JobStarter {
   }
 
   /** Resolves when the calls of {@link start} that are in progress have finished. Undefined if there are none. */
-  finishing(): Promise<unknown> | undefined {
+  pendingStarts(): Promise<unknown> | undefined {
     return this.running.size === 0 ? undefined : Promise.all(this.running);
   }
 
@@ -63,7 +63,7 @@ export class JobStarter {
     if (!mayBeDuplicate(opts)) return true;
     try {
       const stored = await this.queue.getJob(id);
-      return stored?.timestamp === timestamp && stored.opts.delay === HOLD_MS;
+      return stored?.timestamp === timestamp && stored.opts.delay === HOLD_DELAY_MS;
     } catch {
       return false;
     }
@@ -72,7 +72,7 @@ export class JobStarter {
 
 async function promote(job: Job): Promise<void> {
   // The delay is over, so the job may have run already and be waiting for its next attempt. That wait must not be cut short.
-  if (Date.now() - job.timestamp >= HOLD_MS) return;
+  if (Date.now() - job.timestamp >= HOLD_DELAY_MS) return;
   try {
     await job.promote();
     if (goesToFront(job.opts)) await job.changePriority?.({ priority: 0, lifo: true });

@@ -6,7 +6,7 @@
 import { types } from 'node:util';
 import type { ModulesContainer } from '@nestjs/core';
 import { attempt, ownValue } from '../../utils/provider-proxies.js';
-import { providedBy } from '../setup/provider-discovery.js';
+import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
 
 /** How many entries of one collection are searched. A cache with millions of entries would otherwise slow the startup. */
@@ -19,7 +19,7 @@ const MAX_SEARCHED_ENTRIES = 1_000;
 const oversized = new WeakSet<object>();
 
 export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueuePackage> {
-  const providers = new Set(providedBy(modules));
+  const providers = new Set(providedObjectsOf(modules));
   const fields = new Set(providers.values().flatMap(objectsIn));
   const entries = fields.values().filter(isCollection).flatMap(objectsIn);
   const queues = new Map<Queue, QueuePackage>();

@@ -19,7 +19,7 @@ export function jobOptionWarnings(all: readonly TickJob[]): readonly string[] {
       schedule,
       options,
       catchUp,
-      ...job.home(),
+      ...job.strategyInfo(),
     };
   });
   const warnings = new Set<string>();

@@ -5,20 +5,20 @@ import { STRATEGIES_WITH_JOB_STORE } from '../../core/features/jobs/job-records.
 import { MAX_CLOCK_ERROR_MS } from '../../core/features/jobs/tick.js';
 import { methodsOf } from '../setup/provider-discovery.js';
 import { classOf } from '../setup/provider-discovery.js';
-import { providedBy } from '../setup/provider-discovery.js';
+import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { jobOptionWarnings } from './job-option-warnings.js';
 import { locksOf, tickJobOf } from './method-jobs.js';
-import { checkTicksDiffer, SharedTicks } from './ticks/tick-collision-check.js';
+import { checkTicksDiffer, TickCollisionDetector } from './ticks/tick-collision-check.js';
 import { TickJob, type JobParts } from './ticks/tick-job.js';
 
 /** How often the jobs are polled for the effects of `setTime()`, `stop()` and `start()`. A poll sends nothing unless a job has changed. */
-const LOOK_INTERVAL_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 
 /** The registry of one application's jobs that run once per tick. It manages them from startup to shutdown. */
-export class TickJobs {
+export class TickJobRegistry {
   private readonly jobs: TickJob[] = [];
-  private readonly sharedTicks = new SharedTicks();
-  private looking: NodeJS.Timeout | undefined;
+  private readonly collisionDetector = new TickCollisionDetector();
+  private pollTimer: NodeJS.Timeout | undefined;
 
   constructor(readonly app: JobParts) {}
 
@@ -33,7 +33,7 @@ export class TickJobs {
     const { key, catchUp, lock: jobLock } = declared;
     const [first] = locksOf(instance, propertyKey);
     const method = { ...first, instance, key, catchUp, jobLock };
-    const job = new TickJob(this.app, method, () => this.jobs, this.sharedTicks);
+    const job = new TickJob(this.app, method, () => this.jobs, this.collisionDetector);
     this.jobs.push(job);
     return job;
   }
@@ -44,7 +44,7 @@ export class TickJobs {
    * @throws {LockConfigurationError} `catchUp` can't work for a job.
    */
   prepare(): void {
-    for (const instance of providedBy(this.app.modules)) {
+    for (const instance of providedObjectsOf(this.app.modules)) {
       if (typeof instance === 'function') continue;
       for (const { propertyKey } of methodsOf(classOf(instance))) {
         const job = this.of(instance, propertyKey);
@@ -72,14 +72,15 @@ export class TickJobs {
     for (const job of this.jobs) job.start();
     // This is the real `setInterval` of `node:timers`. A test that advances fake timers by a month would otherwise run a poll for each
     // second.
-    if (this.jobs.length > 0) this.looking = setInterval(() => this.look(), LOOK_INTERVAL_MS).unref();
+    if (this.jobs.length > 0)
+      this.pollTimer = setInterval(() => this.pollSchedules(), POLL_INTERVAL_MS).unref();
     return jobOptionWarnings(this.jobs);
   }
 
   /** At shutdown, stops claiming ticks. If the application stops a job after this point, the job is not recorded as stopped. */
   endClaims(): Promise<void> {
-    this.look();
-    clearInterval(this.looking);
+    this.pollSchedules();
+    clearInterval(this.pollTimer);
     return this.app.claims.close();
   }
 
@@ -90,7 +91,7 @@ export class TickJobs {
 
   /** Resolves when this process's pending events are written to the jobs' records, or after a second at the latest. */
   async flush(): Promise<void> {
-    this.look();
+    this.pollSchedules();
     await Promise.all(this.jobs.map((job) => job.flush()));
   }
 
@@ -98,8 +99,8 @@ export class TickJobs {
     return this.jobs.flatMap((job) => job.summary ?? []);
   }
 
-  private look(): void {
-    for (const job of this.jobs) job.look();
+  private pollSchedules(): void {
+    for (const job of this.jobs) job.pollSchedule();
   }
 }
 
@@ -116,7 +117,7 @@ function checkCatchUp(job: TickJob): void {
         "would run again. Give the job whenUnavailable: 'throw', or remove catchUp.",
     );
   }
-  const { strategy, keepsRecords } = job.home();
+  const { strategy, keepsRecords } = job.strategyInfo();
   if (!keepsRecords) {
     throw new LockConfigurationError(
       `${label} has catchUp, but its strategy "${strategy}" keeps no record of jobs. Use one of ${STRATEGIES_WITH_JOB_STORE}, or remove catchUp.`,

@@ -28,7 +28,7 @@ export function tickJobOf(instance: object, propertyKey: string | symbol): Decla
 }
 
 /** The class that declares a method of an object. For an inherited method, that is a parent class. */
-export function declarerOf(instance: object, propertyKey: string | symbol): object {
+export function declaringClassOf(instance: object, propertyKey: string | symbol): object {
   let owner = Object.getPrototypeOf(instance) as object;
   while (!Object.hasOwn(owner, propertyKey) && Object.getPrototypeOf(owner) !== null)
     owner = Object.getPrototypeOf(owner) as object;

@@ -12,10 +12,10 @@ import { outsideLocks } from '../../core/context/outside-locks.js';
  * Runs a tick outside any failed calls and transactions around it. The tick stays inside those that are still active, such as a leader's or
  * a test's.
  */
-export function outsideFailed<T>(tick: () => T): T {
+export function runOutsideFailedCalls<T>(tick: () => T): T {
   let frame = currentFrame();
   let isInsideFailed = false;
-  for (; frame !== undefined && !goesOn(frame.node); frame = frame.outer)
+  for (; frame !== undefined && !isStillActive(frame.node); frame = frame.outer)
     isInsideFailed ||= hasFailed(frame.node);
   return isInsideFailed ? outsideLocks(() => runAt(frame, tick)) : tick();
 }
@@ -24,7 +24,7 @@ function hasFailed(node: TreeNode): boolean {
   return node.hasFailed === true || (isHoldingCall(node) && node.isLost);
 }
 
-function goesOn(node: TreeNode): boolean {
+function isStillActive(node: TreeNode): boolean {
   if (node.isOver || hasFailed(node)) return false;
   return isCall(node) ? node.isHolding : node.kind === 'transaction' || node.kind === 'mark';
 }

@@ -32,7 +32,7 @@ export function checkNoIgnoredProvider(modules: ModulesContainer): void {
     [...providers].some(
       ([token, { metatype, instance }]) =>
         (token === LockStrategyProvider || metatype?.prototype instanceof LockStrategyProvider) &&
-        hasOwnRule(instance),
+        overridesNameFor(instance),
     ),
   );
   if (owner === undefined) return;
@@ -43,7 +43,7 @@ export function checkNoIgnoredProvider(modules: ModulesContainer): void {
   );
 }
 
-function hasOwnRule(instance: unknown): boolean {
+function overridesNameFor(instance: unknown): boolean {
   const nameFor = unbound(Object(instance) as Partial<LockStrategyProvider>, 'nameFor');
   return nameFor !== undefined && nameFor !== LockStrategyProvider.prototype.nameFor;
 }

@@ -24,14 +24,14 @@ export function dataSourceNames(modules: ModulesContainer): readonly string[] {
  * application with a data source per shard or per country may use such names. If the value is no name, that is logged once, because a
  * custom data layer can have names that no token shows.
  */
-export function dataSourceTest(modules: ModulesContainer): (word: string) => boolean {
-  const answers = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();
+export function createDataSourceMatcher(modules: ModulesContainer): (word: string) => boolean {
+  const cache = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();
   return (word) => {
-    const known = answers.get(word);
+    const known = cache.get(word);
     // A lazy-loaded module can add a data source, so the cached result holds only while the number of modules is the same.
     if (known?.moduleCount === modules.size) return known.isName;
     const isName = dataSourceNames(modules).includes(word);
-    answers.set(word, { isName, moduleCount: modules.size });
+    cache.set(word, { isName, moduleCount: modules.size });
     if (!isName && known === undefined) {
       new Logger('DistributedLock').log(
         `transaction: '${word}' counts as a switch, because no provider is a data source of this name.`,

@@ -26,7 +26,7 @@ import {
   type Settings,
 } from '../../contracts/options/settings.js';
 import { missingUnits, strayQuotes } from '../../contracts/options/option-warnings.js';
-import { dataSourceTest } from './data-source-names.js';
+import { createDataSourceMatcher } from './data-source-names.js';
 
 /**
  * The options of `LockModule.forRoot`.
@@ -165,7 +165,7 @@ export function checkModuleOptions(
   const { strategies = {} } = options;
   for (const [name, factory] of Object.entries(strategies)) {
     checkFactory(factory, `${where}: strategies.${name}`);
-    if (factory === undefined) throw notAFactory(factory, `${where}: strategies.${name}`);
+    if (factory === undefined) throw notAFactoryError(factory, `${where}: strategies.${name}`);
   }
   checkDefaultStrategy(options, where);
   const shutdownTimeout = readOptionalDuration(where, 'shutdownTimeout', options.shutdownTimeout);
@@ -242,7 +242,7 @@ export function usageOf(where: string): Usage {
 }
 
 function withDataSources(defaults: LockDefaults = {}, modules: ModulesContainer): ApplicationDefaults {
-  return withGettersOf(defaults, { ...defaults, isDataSource: dataSourceTest(modules) });
+  return withGettersOf(defaults, { ...defaults, isDataSource: createDataSourceMatcher(modules) });
 }
 
 function readIntegrations(given: Settings<LockIntegrations>, where: string): LockIntegrations {
@@ -326,14 +326,14 @@ function checkDefaultStrategy({ strategy, strategies = {} }: LockModuleSettings,
 
 function checkFactory(factory: unknown, name: string): void {
   if (factory !== undefined && (typeof factory !== 'function' || isClass(factory)))
-    throw notAFactory(factory, name);
+    throw notAFactoryError(factory, name);
 }
 
 function isClass(factory: object): boolean {
   return Object.getOwnPropertyDescriptor(factory, 'prototype')?.writable === false;
 }
 
-function notAFactory(got: unknown, name: string): LockConfigurationError {
+function notAFactoryError(got: unknown, name: string): LockConfigurationError {
   const what =
     typeof got === 'function'
       ? `the class ${got.name}`

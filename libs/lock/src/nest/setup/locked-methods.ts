@@ -17,19 +17,19 @@ import { type LockedMethod } from '../../core/decorators/locked-method-registry.
 import { isLockInterceptor } from '../http/distributed-lock.interceptor.js';
 import { checkLockedRoutes } from '../http/locked-routes.js';
 import type { LockModuleOptions } from './lock-module-options.js';
-import { watchMade } from './transaction-patches.js';
-import { OwnTransactions } from './strategy-transactions.js';
-import { checkSpellings } from './normalize-option-check.js';
-import { checkReturnedHandlers } from './ts-rest-check.js';
+import { watchFactoryResult } from './transaction-patches.js';
+import { StrategyTransactions } from './strategy-transactions.js';
+import { checkNormalizeAgrees } from './normalize-option-check.js';
+import { checkTsRestHandlers } from './ts-rest-check.js';
 import {
   callsParent,
   classOf,
   factoriesOf,
-  isLockable,
-  lineageOf,
+  hasLockedMethods,
+  classChainOf,
   locksInOrder,
   methodsOf,
-  providedBy,
+  providedObjectsOf,
   wrappersOf,
   type LockableClass,
   type Wrapper,
@@ -45,7 +45,7 @@ export interface LockedApplication {
 }
 
 /** What the startup has found out about the application's locked methods. */
-export interface Findings {
+export interface LockedMethodsReport {
   readonly methods: readonly LockedMethod[];
   /** The same locks, grouped by the method or route that takes them. */
   readonly places: readonly LockedPlace[];
@@ -59,7 +59,7 @@ export interface Findings {
 }
 
 /** A `ttl` below this gets a warning, because a pause of the garbage collector or a slow network can outlast such a short lease. */
-const SHORT_TTL = 1_000;
+const MIN_ADVISED_TTL_MS = 1_000;
 
 /**
  * Prepares the locked methods of all providers and controllers at startup. First it gives the application's `LockHost` to the objects that
@@ -68,16 +68,16 @@ const SHORT_TTL = 1_000;
  * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the
  * same resource.
  */
-export function prepareLockedMethods(application: LockedApplication): Findings {
+export function prepareLockedMethods(application: LockedApplication): LockedMethodsReport {
   const classes = new Set<object>();
   const inUse = new Set<LockedMethod>();
   const eventHandlers = new Set<LockedMethod>();
   const places: LockedPlace[] = [];
-  for (const instanceOrClass of providedBy(application.modules)) {
+  for (const instanceOrClass of providedObjectsOf(application.modules)) {
     const owner = typeof instanceOrClass === 'function' ? instanceOrClass : classOf(instanceOrClass);
-    if (!isLockable(owner)) continue;
-    if (typeof instanceOrClass === 'object') giveHost(instanceOrClass, application.host);
-    for (const ancestor of lineageOf(owner)) classes.add(ancestor);
+    if (!hasLockedMethods(owner)) continue;
+    if (typeof instanceOrClass === 'object') assignHost(instanceOrClass, application.host);
+    for (const ancestor of classChainOf(owner)) classes.add(ancestor);
     for (const method of methodsOf(owner)) {
       inUse.add(method);
       // The lock of an interceptor is listed with the routes that use the interceptor, further below.
@@ -87,7 +87,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
         eventHandlers.add(method);
     }
   }
-  for (const provider of factoriesOf(application.modules)) hostWhatItMakes(provider, application);
+  for (const provider of factoriesOf(application.modules)) wrapFactory(provider, application);
 
   const methods = [...inUse];
   for (const method of methods) {
@@ -98,7 +98,7 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   checkBatchScopes(application.modules);
   for (const each of classes) {
     checkLowerLocks(each, eventHandlers, application.options.defaults);
-    checkReturnedHandlers(each);
+    checkTsRestHandlers(each);
   }
   const routes = {
     globals: application.globalInterceptors,
@@ -111,14 +111,14 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
   const inRoutes = new Set(ofRoutes.flatMap(([, locks]) => locks));
   const others = places.filter(([, [lock]]) => !inRoutes.has(lock));
   const all = [...others, ...ofRoutes];
-  checkSpellings(all, application.strategies, application.options.defaults);
+  checkNormalizeAgrees(all, application.strategies, application.options.defaults);
   return {
     methods,
     places: all,
     hasEvents: eventHandlers.size > 0,
     warnings: [
-      ...[...classes].flatMap(lostLocks),
-      ...shortLeases(application, methods),
+      ...[...classes].flatMap(unlockedOverrideWarnings),
+      ...shortTtlWarnings(application, methods),
       ...methods.flatMap(({ label, settings }) => missingUnits(label, settings)),
     ],
     dataSources: dataSourcesOf(application, methods),
@@ -133,12 +133,12 @@ export function prepareLockedMethods(application: LockedApplication): Findings {
  * Wraps a provider's factory, so that each object which it creates gets the `LockHost`. Nest injects nothing into the result of a factory.
  * Nest keeps the factory in `metatype`, and calls it from there.
  */
-function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication): void {
+function wrapFactory(provider: Wrapper, { host, options }: LockedApplication): void {
   const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
   provider.metatype = async (...dependencies: unknown[]) => {
     const made: unknown = await factory(...dependencies);
-    if (typeof made === 'object' && made !== null && isLockable(classOf(made))) giveHost(made, host);
-    watchMade(made, options.integrations);
+    if (typeof made === 'object' && made !== null && hasLockedMethods(classOf(made))) assignHost(made, host);
+    watchFactoryResult(made, options.integrations);
     return made;
   };
 }
@@ -147,7 +147,7 @@ function hostWhatItMakes(provider: Wrapper, { host, options }: LockedApplication
  * Gives an object the application's `LockHost`. An existing host is replaced, because a `useValue` object may come from a closed
  * application.
  */
-function giveHost(instance: object, host: LockHost): void {
+function assignHost(instance: object, host: LockHost): void {
   if (Object.isExtensible(instance)) setHost(instance, host);
 }
 
@@ -164,13 +164,16 @@ function checkOptions({ strategies, options }: LockedApplication, method: Locked
       { strategy },
     );
   }
-  const own = new OwnTransactions(options, strategies);
-  if (isNeedlessOptOut(method.options, options.defaults) && own.ignoresFalse(method.resources, strategy))
+  const strategyTransactions = new StrategyTransactions(options, strategies);
+  if (
+    isNeedlessOptOut(method.options, options.defaults) &&
+    strategyTransactions.ignoresFalse(method.resources, strategy)
+  )
     throw alwaysTransaction(method.label);
   if (
     transaction !== false &&
     options.transactions === undefined &&
-    !own.mayCover(method.resources, together)
+    !strategyTransactions.mayCover(method.resources, together)
   ) {
     const remedy =
       method.options.transaction === undefined
@@ -302,8 +305,8 @@ function overrulesProvider(
 export const guardedMethods = new WeakMap<object, object | undefined>();
 
 /** Warnings about locked methods that a class overrides without a lock. */
-function lostLocks(owner: object): readonly string[] {
-  const [self, ...parents] = lineageOf(owner);
+function unlockedOverrideWarnings(owner: object): readonly string[] {
+  const [self, ...parents] = classChainOf(owner);
   const own = new Set(lockedMethodsOf(owner).map(({ propertyKey }) => propertyKey));
   const warnings = new Map<string | symbol, string>();
   for (const { propertyKey, label } of parents.flatMap((parent) => lockedMethodsOf(parent))) {
@@ -320,16 +323,19 @@ function lostLocks(owner: object): readonly string[] {
   return [...warnings.values()];
 }
 
-function shortLeases({ options }: LockedApplication, methods: readonly LockedMethod[]): readonly string[] {
+function shortTtlWarnings(
+  { options }: LockedApplication,
+  methods: readonly LockedMethod[],
+): readonly string[] {
   const places = [
     { where: 'LockModule.forRoot({ defaults })', ttl: options.defaults?.ttl },
     ...methods.map(({ label, options: { ttl } }) => ({ where: label, ttl })),
   ];
   return places
-    .filter(({ ttl = SHORT_TTL }) => ttl < SHORT_TTL)
+    .filter(({ ttl = MIN_ADVISED_TTL_MS }) => ttl < MIN_ADVISED_TTL_MS)
     .map(
       ({ where, ttl }) =>
-        `${where} has a ttl of ${ttl} ms: a short pause of the process or the network loses the lock. Take at least ${SHORT_TTL}; ` +
+        `${where} has a ttl of ${ttl} ms: a short pause of the process or the network loses the lock. Take at least ${MIN_ADVISED_TTL_MS}; ` +
         'ttl does not limit the work, and others need not wait for its end after a release.',
     );
 }

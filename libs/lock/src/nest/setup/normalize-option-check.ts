@@ -13,7 +13,7 @@ import type { LockedPlace } from '../../core/decorators/locked-method-registry.j
  *
  * @throws {LockConfigurationError} two places have one template or key function, and different values of `normalize`.
  */
-export function checkSpellings(
+export function checkNormalizeAgrees(
   places: readonly LockedPlace[],
   strategies: LockStrategyProvider,
   defaults: LockDefaults | undefined,

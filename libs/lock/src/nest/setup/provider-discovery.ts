@@ -12,7 +12,7 @@ export interface LockableClass {
 }
 
 /** Yields the instance of each provider and controller. A request-scoped provider has no instance yet, so its class is yielded instead. */
-export function* providedBy(modules: ModulesContainer): Iterable<object> {
+export function* providedObjectsOf(modules: ModulesContainer): Iterable<object> {
   for (const wrapper of wrappersOf(modules)) {
     const copies = wrapper.getStaticTransientInstances().map((copy): unknown => copy?.instance);
     const instance: unknown = wrapper.isDependencyTreeStatic() ? wrapper.instance : wrapper.metatype;
@@ -37,8 +37,8 @@ export function* factoriesOf(modules: ModulesContainer): Iterable<Wrapper> {
   }
 }
 
-export function isLockable(owner: unknown): boolean {
-  return lineageOf(owner).some((ancestor) => lockedMethodsOf(ancestor).length > 0);
+export function hasLockedMethods(owner: unknown): boolean {
+  return classChainOf(owner).some((ancestor) => lockedMethodsOf(ancestor).length > 0);
 }
 
 export function classOf(instance: object): unknown {
@@ -46,7 +46,7 @@ export function classOf(instance: object): unknown {
 }
 
 /** A class and its parents, the class first. */
-export function lineageOf(owner: unknown): readonly LockableClass[] {
+export function classChainOf(owner: unknown): readonly LockableClass[] {
   const lineage: LockableClass[] = [];
   for (
     let current = owner;
@@ -61,7 +61,7 @@ export function lineageOf(owner: unknown): readonly LockableClass[] {
 /** The locked methods of a class and its parents. A parent's method is left out if an override has its own lock and never calls `super`. */
 export function methodsOf(owner: unknown): readonly LockedMethod[] {
   const replaced = new Set<string | symbol>();
-  return lineageOf(owner).flatMap((ancestor) => {
+  return classChainOf(owner).flatMap((ancestor) => {
     const methods = lockedMethodsOf(ancestor).filter(({ propertyKey }) => !replaced.has(propertyKey));
     for (const { propertyKey } of methods) {
       if (!callsParent(ancestor, propertyKey)) replaced.add(propertyKey);
@@ -74,7 +74,7 @@ export function methodsOf(owner: unknown): readonly LockedMethod[] {
 export function locksInOrder(owner: unknown, name: string | symbol): readonly LockedMethod[] {
   const locks = methodsOf(owner).filter(({ propertyKey }) => propertyKey === name);
   if (locks.length < 2) return locks;
-  return lineageOf(owner).flatMap((ancestor) =>
+  return classChainOf(owner).flatMap((ancestor) =>
     lockedMethodsOf(ancestor)
       .filter((each) => locks.includes(each))
       .toReversed(),

@@ -4,7 +4,7 @@ import { resourceOf } from '../../contracts/keys/lock-key.js';
 import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
 import { strategyFactories, type LockModuleOptions } from './lock-module-options.js';
 
-type Wish = Pick<LockOptions, 'strategy' | 'transaction'>;
+type TransactionParams = Pick<LockOptions, 'strategy' | 'transaction'>;
 
 /**
  * Tells whether a call's strategy itself provides the transaction that the call asks for.
@@ -13,7 +13,7 @@ type Wish = Pick<LockOptions, 'strategy' | 'transaction'>;
  * and runs just as it would without the option. The class reads the metadata of the strategy factories, so it also works when a test has
  * replaced the strategies with `replaceLocks`.
  */
-export class OwnTransactions {
+export class StrategyTransactions {
   private readonly factories: ReturnType<typeof strategyFactories>;
 
   constructor(
@@ -24,48 +24,55 @@ export class OwnTransactions {
   }
 
   /** Whether each lock of a call is the transaction that the call asks for. */
-  covers(keys: readonly string[], wish: Wish): boolean {
-    if (wish.transaction === false || this.options.transactions !== undefined) return false;
+  covers(keys: readonly string[], params: TransactionParams): boolean {
+    if (params.transaction === false || this.options.transactions !== undefined) return false;
     return keys.every((key) =>
-      this.isWanted(this.strategies.nameFor(key, wish.strategy), resourceOf(key), wish),
+      this.providesTransaction(this.strategies.nameFor(key, params.strategy), resourceOf(key), params),
     );
   }
 
   /** Like `covers`, but for a method at startup. If the strategy depends on a call's arguments, it is enough that any strategy would do. */
-  mayCover(resources: readonly string[], wish: Wish): boolean {
-    return this.answersOf(resources, wish).every((answers) => answers.includes(true));
+  mayCover(resources: readonly string[], params: TransactionParams): boolean {
+    return this.matchesOf(resources, params).every((matches) => matches.includes(true));
   }
 
   /**
    * Whether `transaction: false` has no effect on a method: its lock is certainly a transaction, and the option switches off no other
    * transaction.
    */
-  ignoresFalse(resources: readonly string[], strategy: Wish['strategy']): boolean {
-    const wish = { strategy, transaction: this.options.defaults?.transaction || true };
-    return this.answersOf(resources, wish).some((answers) => !answers.includes(false));
+  ignoresFalse(resources: readonly string[], strategy: TransactionParams['strategy']): boolean {
+    const params = { strategy, transaction: this.options.defaults?.transaction || true };
+    return this.matchesOf(resources, params).some((matches) => !matches.includes(false));
   }
 
   /** For each resource of a method, and each strategy that may lock the resource: whether that lock is the requested transaction. */
-  private answersOf(resources: readonly string[], wish: Wish): readonly (readonly boolean[])[] {
+  private matchesOf(
+    resources: readonly string[],
+    params: TransactionParams,
+  ): readonly (readonly boolean[])[] {
     const { strategies } = this;
     return (resources.length === 0 ? [''] : resources).map((resource) => {
-      const name = resource === '' ? wish.strategy : strategies.nameForResource(resource, wish.strategy);
+      const name = resource === '' ? params.strategy : strategies.nameForResource(resource, params.strategy);
       return (name === undefined ? strategies.names : [name]).map((each) =>
-        this.isWanted(each, resource, wish),
+        this.providesTransaction(each, resource, params),
       );
     });
   }
 
-  private isWanted(name: string, resource: string, { strategy, transaction }: Wish): boolean {
+  private providesTransaction(
+    name: string,
+    resource: string,
+    { strategy, transaction }: TransactionParams,
+  ): boolean {
     const { factories } = this;
     // In a test, `TestLocks` declare no resources, so every key gets the default strategy. Look for the real factory that declares the
     // resource.
     const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
-    const facts =
+    const metadata =
       claimants.map(metadataOf).find(({ resources }) => resources?.includes(resource)) ??
       metadataOf(factories[name]);
-    if (facts.transactions === undefined)
+    if (metadata.transactions === undefined)
       return transaction === true && this.strategies.get(name).locksInTransaction === true;
-    return transaction === true || transaction === (facts.dataSource ?? 'default');
+    return transaction === true || transaction === (metadata.dataSource ?? 'default');
   }
 }

@@ -89,7 +89,7 @@ export function watchTransactions(
       watchHost(instance as TransactionHost);
     }
   }
-  noteNamesakes(modules);
+  markDuplicateDataSources(modules);
   return { note: patchedText(patched.typeorm.size, patched.cls.size), warnings };
 }
 
@@ -97,7 +97,7 @@ export function watchTransactions(
  * Marks data sources that share an injection token. Two calls of `TypeOrmModule.forRoot()` without a name create two global modules.
  * Repositories then get the first data source, and the library gets the last.
  */
-function noteNamesakes(modules: ModulesContainer): void {
+function markDuplicateDataSources(modules: ModulesContainer): void {
   const sources = new Map<unknown, Source>();
   for (const { isGlobal, exports, providers } of modules.values()) {
     for (const token of isGlobal ? exports : []) {
@@ -124,7 +124,7 @@ export function endLatePatches(application: object): void {
  * Patches TypeORM if a provider's factory has created a data source after startup. In a bundled application, that data source may be the
  * library's only way to reach TypeORM's classes.
  */
-export function watchMade(made: unknown, { typeorm = true }: LockIntegrations = {}): void {
+export function watchFactoryResult(made: unknown, { typeorm = true }: LockIntegrations = {}): void {
   if (!isDataSource(made)) return;
   if (typeorm) patchClasses(prototypesOf(made));
   else recordOf(made).isSwitchedOff = true;

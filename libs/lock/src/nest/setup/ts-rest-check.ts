@@ -7,7 +7,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
 
 /** @throws {LockConfigurationError} a locked method of the class has `@TsRestHandler`. */
-export function checkReturnedHandlers(owner: { readonly prototype?: object | undefined }): void {
+export function checkTsRestHandlers(owner: { readonly prototype?: object | undefined }): void {
   const { prototype = {} } = owner;
   const names = new MetadataScanner()
     .getAllMethodNames(prototype)

@@ -47,7 +47,7 @@ interface Schedule {
   /** The instant at which `cron` fires next. */
   firingAfter(instant: number): number;
   /** The next wall time that matches the expression. */
-  namedAfter(wallTime: number): number;
+  matchAfter(wallTime: number): number;
   offsetAt(instant: number): number;
 }
 
@@ -127,11 +127,11 @@ function latestTick(schedule: Schedule, first: Due, time: number): Due {
 /** The smallest gap between two ticks. It is measured in wall time, so that an upcoming daylight saving change doesn't alter the result. */
 function shortestSpan(schedule: Schedule, from: number): number {
   let shortest = Infinity;
-  const first = schedule.namedAfter(from);
+  const first = schedule.matchAfter(from);
   // The next tick is years away, as with 29 February. `cron` looks only eight years ahead, and would throw for the tick after that.
   if (first - from > 2 * YEAR) return first - from;
   for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
-    const next = schedule.namedAfter(at);
+    const next = schedule.matchAfter(at);
     // A gap of exactly one day means that the expression has one time of day, so no gap can be shorter.
     if (next - at === DAY) return DAY;
     [shortest, at] = [Math.min(shortest, next - at), next];
@@ -145,7 +145,7 @@ function scheduleOf(job: CronJob): Schedule {
   const moved = (date: DateTime, time: number): DateTime => date.plus(time - date.toMillis());
   return {
     firingAfter: (instant) => cronTime.getNextDateFrom(moved(inZone, instant)).toMillis(),
-    namedAfter: (wallTime) => cronTime.getNextDateFrom(moved(inZone.toUTC(), wallTime)).toMillis(),
+    matchAfter: (wallTime) => cronTime.getNextDateFrom(moved(inZone.toUTC(), wallTime)).toMillis(),
     offsetAt: (instant) => moved(inZone, instant).offset * MINUTE,
   };
 }
@@ -173,20 +173,20 @@ function isTick(schedule: Schedule, at: number): boolean {
 
   const wallTime = at + offset;
   const isJustAfter = schedule.offsetAt(at - Math.abs(change)) !== offset;
-  if (!isJustAfter) return isNamed(schedule, wallTime);
-  if (change < 0) return isNamed(schedule, wallTime) && isAtLeastHourly(schedule, wallTime);
+  if (!isJustAfter) return matchesExpression(schedule, wallTime);
+  if (change < 0) return matchesExpression(schedule, wallTime) && isAtLeastHourly(schedule, wallTime);
 
-  if (isNamed(schedule, wallTime) || isNamed(schedule, wallTime - change)) return true;
+  if (matchesExpression(schedule, wallTime) || matchesExpression(schedule, wallTime - change)) return true;
   const isAtChange = schedule.offsetAt(at - SECOND) !== offset;
-  return isAtChange && schedule.namedAfter(wallTime - change - SECOND) < wallTime;
+  return isAtChange && schedule.matchAfter(wallTime - change - SECOND) < wallTime;
 }
 
-function isNamed(schedule: Schedule, wallTime: number): boolean {
-  return schedule.namedAfter(wallTime - SECOND) === wallTime;
+function matchesExpression(schedule: Schedule, wallTime: number): boolean {
+  return schedule.matchAfter(wallTime - SECOND) === wallTime;
 }
 
 /** Whether a matching time belongs to a series that continues in the next hour. `0 1,2 * * *` is no series, but just two times of day. */
 function isAtLeastHourly(schedule: Schedule, wallTime: number): boolean {
-  if (!isNamed(schedule, wallTime + HOUR)) return false;
-  return isNamed(schedule, wallTime - HOUR) || schedule.namedAfter(wallTime) < wallTime + HOUR;
+  if (!matchesExpression(schedule, wallTime + HOUR)) return false;
+  return matchesExpression(schedule, wallTime - HOUR) || schedule.matchAfter(wallTime) < wallTime + HOUR;
 }

@@ -23,10 +23,14 @@ const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
  * the job with `fireOnTick()`. Resolves to `no tick` if the scheduler has fired the job by mistake, which happens around a change to or
  * from daylight saving time.
  */
-export type TickNow = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
+export type CurrentTickReader = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
 
 /** Stands between the scheduler and a method, and runs `call` only if this process gets the tick. `args` are the arguments of that call. */
-export type TickFilter = (tickNow: TickNow, args: readonly unknown[], call: () => unknown) => Promise<void>;
+export type TickFilter = (
+  tickNow: CurrentTickReader,
+  args: readonly unknown[],
+  call: () => unknown,
+) => Promise<void>;
 
 /** The current state of one method in the scheduler: when the method is due, and whether its job is running. */
 export interface Schedule {
@@ -53,8 +57,8 @@ export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | 
 }
 
 /** Tells the current tick and the schedule of one method with `@Cron` or `@Interval`. */
-interface Ticks {
-  readonly now: TickNow;
+interface TickSource {
+  readonly now: CurrentTickReader;
   /** Returns undefined until the scheduler has registered the job. */
   schedule(modules: ModulesContainer): Schedule | undefined;
   callEnded?(): void;
@@ -82,16 +86,16 @@ interface Registry {
 
 /** Whether a method has `@Cron` or `@Interval`. */
 export function isScheduled(instance: object, propertyKey: string | symbol): boolean {
-  return hasAny([CRON, INTERVAL], instance, propertyKey);
+  return hasAnyMetadata([CRON, INTERVAL], instance, propertyKey);
 }
 
 /** Whether a method has `@Timeout`. Such a method has no ticks, because each server counts the delay from its own startup. */
 export function hasTimeout(instance: object, propertyKey: string | symbol): boolean {
-  return hasAny([TIMEOUT], instance, propertyKey);
+  return hasAnyMetadata([TIMEOUT], instance, propertyKey);
 }
 
 /** The times as they are written in a method's `@Cron` or `@Interval`. Undefined if the method has neither, or its job is disabled. */
-export function writtenTimesOf(
+export function declaredTimesOf(
   instance: object,
   propertyKey: string | symbol,
 ): Readonly<Record<string, unknown>> | undefined {
@@ -103,7 +107,11 @@ export function writtenTimesOf(
   return disabled ? undefined : { cronTime, timeZone, utcOffset, timeout };
 }
 
-function hasAny(metadata: readonly string[], instance: object, propertyKey: string | symbol): boolean {
+function hasAnyMetadata(
+  metadata: readonly string[],
+  instance: object,
+  propertyKey: string | symbol,
+): boolean {
   const method: unknown = (instance as Methods)[propertyKey];
   return typeof method === 'function' && metadata.some((name) => Reflect.hasMetadata(name, method));
 }
@@ -120,7 +128,7 @@ export function hasUnknownScheduler(modules: ModulesContainer): boolean {
 }
 
 /** Names the internals of `@nestjs/schedule` that the library needs to read a method's ticks, and that the installed version lacks. */
-export function missingForTicks(
+export function missingSchedulerMembers(
   modules: ModulesContainer,
   instance: object,
   propertyKey: string | symbol,
@@ -147,14 +155,14 @@ export function filterTicks(
     wrapMethod(explorers, 'lookupSchedulers', (lookUp, [instance, key]: [Record<string, never>, string]) => {
       const filter = filterOf(instance, key);
       if (filter === undefined || !isScheduled(instance, key)) return lookUp(instance, key);
-      return lookUp({ [key]: filtered(filter, instance, key) }, key);
+      return lookUp({ [key]: wrapWithFilter(filter, instance, key) }, key);
     });
   }
 }
 
-const ticksOf = processGlobal(
+const tickSources = processGlobal(
   'scheduled-methods',
-  () => new WeakMap<object, Readonly<Record<string | symbol, Ticks>>>(),
+  () => new WeakMap<object, Readonly<Record<string | symbol, TickSource>>>(),
 );
 
 /** The current schedule of a method that {@link filterTicks} has wrapped. Undefined if no scheduler has registered the method. */
@@ -163,11 +171,11 @@ export function scheduleOf(
   instance: object,
   propertyKey: string | symbol,
 ): Schedule | undefined {
-  return ticksOf.get(instance)?.[propertyKey]?.schedule(modules);
+  return tickSources.get(instance)?.[propertyKey]?.schedule(modules);
 }
 
 /** Builds the function that the scheduler gets in place of a method. The function has the method's metadata, and calls the filter. */
-function filtered(filter: TickFilter, instance: object, propertyKey: string): Method {
+function wrapWithFilter(filter: TickFilter, instance: object, propertyKey: string): Method {
   const method = (instance as Methods)[propertyKey];
   const scheduled: Method = async (...args) => {
     try {
@@ -179,8 +187,8 @@ function filtered(filter: TickFilter, instance: object, propertyKey: string): Me
   for (const name of Reflect.getMetadataKeys(method) as unknown[]) {
     Reflect.defineMetadata(name, Reflect.getMetadata(name, method), scheduled);
   }
-  const ticks: Ticks = isCron(method) ? cronTicks(scheduled) : intervalTicks(scheduled);
-  ticksOf.set(instance, { ...ticksOf.get(instance), [propertyKey]: ticks });
+  const ticks: TickSource = isCron(method) ? cronTickSource(scheduled) : intervalTickSource(scheduled);
+  tickSources.set(instance, { ...tickSources.get(instance), [propertyKey]: ticks });
   return scheduled;
 }
 
@@ -199,7 +207,7 @@ const CRON_TYPE = 1;
  * Reads the ticks of a method with `@Interval`. An unnamed job gets a random name, so that the library can look the job up in the
  * scheduler's registry and see whether the application has deleted it.
  */
-function intervalTicks(scheduled: Method): Ticks {
+function intervalTickSource(scheduled: Method): TickSource {
   const { timeout } = (Reflect.getMetadata(INTERVAL, scheduled) ?? {}) as { readonly timeout?: unknown };
   // Like `setInterval`, treat an invalid period, or one below 1 ms, as 1 ms.
   const period = Math.trunc(Number(timeout)) >= 1 ? Math.trunc(Number(timeout)) : 1;
@@ -229,7 +237,7 @@ const MAX_TIMER_LAG_MS = 500;
  * Reads the ticks of a method with `@Cron`. The application can change a job's time with `setTime()`, so the ticks come from the running
  * job and not from the decorator. An unnamed job gets a random name, so that the library can find the job in the scheduler's registry.
  */
-function cronTicks(scheduled: Method): Ticks {
+function cronTickSource(scheduled: Method): TickSource {
   const options = Reflect.getMetadata(CRON, scheduled) as CronOptions;
   const name = options.name || randomUUID();
   Reflect.defineMetadata(CRON, { ...options, name }, scheduled);
@@ -238,7 +246,7 @@ function cronTicks(scheduled: Method): Ticks {
   const jobsIn = (modules: ModulesContainer): readonly CronJob[] =>
     registriesOf(modules).flatMap((registry) => registry.getCronJobs().get(name) ?? []);
   let jobs: readonly CronJob[] = [];
-  const now: TickNow = async (modules) => {
+  const now: CurrentTickReader = async (modules) => {
     // A job that is due at the moment it starts fires before the scheduler has registered it. Let the registration happen first.
     await Promise.resolve();
     jobs = jobsIn(modules);

@@ -9,7 +9,7 @@ import { isMissed } from '../../../core/features/jobs/job-status.js';
 import { dueOf } from '../../../core/features/jobs/stored-job.js';
 import { isClaimed, type Due, type Tick } from '../../../core/features/jobs/tick.js';
 import type { JobRecorder } from './job-recorder.js';
-import { isClaimKept } from './tick-claims.js';
+import { isWithinClaimLifetime } from './tick-claims.js';
 
 /** How much time the process that has claimed a tick gets to write to the job's record, before this process reads the record. */
 const RECORD_DELAY_MS = 500;
@@ -60,7 +60,7 @@ export class TickReview {
     const check = async (): Promise<void> => {
       this.skipTimer = undefined;
       if (!this.job.isCurrent() || ((await this.recorder.read())?.usedUntil ?? -Infinity) >= tick.at) return;
-      if (!(await this.noteClaim(tick))) this.start();
+      if (!(await this.recordIfClaimed(tick))) this.start();
     };
     this.skipTimer = setTimeout(() => void check().catch(() => this.start()), RECORD_DELAY_MS).unref();
   }
@@ -94,10 +94,10 @@ export class TickReview {
       return true;
     }
     const due = timetable.latest(first, now);
-    if (!isMissed(record, due) || (await this.noteClaim(due.tick))) return true;
+    if (!isMissed(record, due) || (await this.recordIfClaimed(due.tick))) return true;
     const isInTime = (): boolean =>
       this.isInWindow(Date.now() - due.at) &&
-      isClaimKept(due.tick) &&
+      isWithinClaimLifetime(due.tick) &&
       recorder.scheduleText === record.schedule;
     if (!isInTime()) return true;
     // While the job's key is held, a late run would be skipped and would use up the tick. The holder may be a server that has just died, so
@@ -108,9 +108,9 @@ export class TickReview {
   }
 
   /** Asks the store whether any process has claimed the tick, and if so, writes that to the job's record. Resolves to whether one has. */
-  private async noteClaim(tick: Tick): Promise<boolean> {
+  private async recordIfClaimed(tick: Tick): Promise<boolean> {
     if (!(await isClaimed(this.job.strategy, this.recorder.job.key, tick))) return false;
-    await this.recorder.tell({ kind: 'claimed elsewhere', tick: tick.at });
+    await this.recorder.record({ kind: 'claimed elsewhere', tick: tick.at });
     return true;
   }
 

@@ -29,7 +29,7 @@ export function overdueTimeOf({ tick, schedule, holdAtMost }: JobRun): number | 
 }
 
 /** Starts the timer for the warning. The caller must clear the timer when the run ends. */
-export function planHangWarning(run: JobRun, overdueAt = overdueTimeOf(run)): NodeJS.Timeout | undefined {
+export function scheduleHangWarning(run: JobRun, overdueAt = overdueTimeOf(run)): NodeJS.Timeout | undefined {
   const startedAt = Date.now();
   const limit = overdueAt === undefined ? run.holdAtMost : overdueAt - startedAt;
   if (limit === undefined) return undefined;

@@ -31,7 +31,9 @@ export interface RecordedJob {
 export class JobRecorder {
   private readonly writer: RecordWriter;
   /** The state of the schedule that this process has last written to the record. */
-  private told: { readonly kind: 'scheduled' | 'stopped' | 'disabled'; readonly text: string } | undefined;
+  private lastRecorded:
+    | { readonly kind: 'scheduled' | 'stopped' | 'disabled'; readonly text: string }
+    | undefined;
   /** The runs whose outcome has not been recorded yet. */
   private readonly runs = new Set<RecordedRun>();
 
@@ -52,16 +54,16 @@ export class JobRecorder {
    *
    * @returns whether the job has just begun to fire by its present schedule.
    */
-  noteSchedule(): boolean {
+  recordScheduleChange(): boolean {
     const schedule = this.job.schedule();
     if (schedule === undefined) return false;
-    const { told } = this;
+    const { lastRecorded } = this;
     const { text } = schedule.timetable;
-    const wasEverOn = told !== undefined && told.kind !== 'disabled';
+    const wasEverOn = lastRecorded !== undefined && lastRecorded.kind !== 'disabled';
     const kind = schedule.isOn ? 'scheduled' : wasEverOn ? 'stopped' : 'disabled';
-    if (kind === told?.kind && (text === told.text || !schedule.isOn)) return false;
-    this.told = { kind, text };
-    void this.tell({ kind });
+    if (kind === lastRecorded?.kind && (text === lastRecorded.text || !schedule.isOn)) return false;
+    this.lastRecorded = { kind, text };
+    void this.record({ kind });
     return schedule.isOn;
   }
 
@@ -74,7 +76,7 @@ export class JobRecorder {
     const { label, ttl } = this.job;
     const next = (): Due | null | undefined => (tick === undefined ? undefined : this.nextAfter(tick));
     const run = new RecordedRun(
-      { label, ttl, next, tell: (fact) => this.tell(fact) },
+      { label, ttl, next, record: (event) => this.record(event) },
       tick ?? Date.now(),
       overdueAt,
     );
@@ -86,11 +88,11 @@ export class JobRecorder {
   }
 
   /** Adds an event to the job's record. Resolves when the store has the event, or when the first attempt to write it has failed. */
-  tell(fact: JobFact): Promise<void> {
+  record(event: JobFact): Promise<void> {
     const { label, strategy } = this.job;
     const job = { label, strategy, schedule: this.scheduleText };
     return this.writer.add({
-      ...fact,
+      ...event,
       job,
       siblings: this.job.siblings(),
       at: Date.now(),
@@ -123,7 +125,7 @@ export class JobRecorder {
 
   /** At shutdown, records the runs that are still going as `interrupted`, and writes the remaining events. */
   async close(): Promise<void> {
-    for (const run of this.runs) if (!run.isEnding) void run.abandon();
+    for (const run of this.runs) if (!run.isEnding) void run.markInterrupted();
     await this.flush();
     void this.writer.close();
   }
@@ -131,10 +133,10 @@ export class JobRecorder {
   /**
    * Deletes the record after the job's key has changed. Nothing would write to the old record again, so it would be reported as overdue.
    */
-  async forget(): Promise<void> {
+  async deleteRecord(): Promise<void> {
     await this.writer.close();
-    if (this.told === undefined) return;
-    const { text } = this.told;
+    if (this.lastRecorded === undefined) return;
+    const { text } = this.lastRecorded;
     await changeJobs(this.store, this.job.key, (jobs) =>
       jobs.filter(({ schedule }) => schedule !== text),
     ).catch(() => undefined);

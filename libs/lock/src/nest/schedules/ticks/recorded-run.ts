@@ -16,7 +16,7 @@ export interface RunRecorder {
   readonly ttl: number;
   /** The job's next tick, or null if there is none. Undefined for a run of `fireTick`, which says nothing about the schedule. */
   next(): Due | null | undefined;
-  tell(fact: JobFact): Promise<void>;
+  record(event: JobFact): Promise<void>;
 }
 
 /**
@@ -32,7 +32,7 @@ export class RecordedRun implements CallWatcher {
   readonly ended: Promise<void>;
   asksAgain: CallWatcher['asksAgain'];
   private markEnded!: () => void;
-  private readonly facts: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt' | 'overdueAt'>;
+  private readonly runInfo: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt' | 'overdueAt'>;
   private readonly ttl: number;
   private heartbeat: NodeJS.Timeout | undefined;
   private lease: Lease | undefined;
@@ -51,7 +51,13 @@ export class RecordedRun implements CallWatcher {
     this.ended = new Promise((resolve) => (this.markEnded = resolve));
     this.ttl = Math.max(job.ttl, MIN_TTL_MS);
     const server = { host: hostname(), pid: process.pid };
-    this.facts = { id: randomBytes(9).toString('base64url'), tick, server, startedAt: Date.now(), overdueAt };
+    this.runInfo = {
+      id: randomBytes(9).toString('base64url'),
+      tick,
+      server,
+      startedAt: Date.now(),
+      overdueAt,
+    };
   }
 
   /** Whether the locked call has settled or has released its locks, so that the run's outcome is about to be recorded. */
@@ -62,7 +68,7 @@ export class RecordedRun implements CallWatcher {
   /** Records the run as `running`, and starts the heartbeat. Resolves when that first write has succeeded or failed. */
   begin(): Promise<void> {
     this.heartbeat = setInterval(this.beat, this.ttl / 3).unref();
-    return this.tell('running');
+    return this.recordOutcome('running');
   }
 
   /** Calls the job's method, settles as the method does, and records the outcome afterwards. */
@@ -101,14 +107,14 @@ export class RecordedRun implements CallWatcher {
   }
 
   /** Records the run as `interrupted`, because the run has lost its lock or the application is shutting down. */
-  abandon(): Promise<void> {
+  markInterrupted(): Promise<void> {
     this.isLost = true;
     this.stopBeating();
-    return this.tell('interrupted');
+    return this.recordOutcome('interrupted');
   }
 
   private readonly beat = (): void => {
-    void (this.lease?.isLost === true ? this.abandon() : this.tell('running'));
+    void (this.lease?.isLost === true ? this.markInterrupted() : this.recordOutcome('running'));
   };
 
   private stopBeating(): void {
@@ -123,14 +129,19 @@ export class RecordedRun implements CallWatcher {
     const isSkipped = this.call !== undefined && !this.hasEntered && failure === undefined;
     const outcome = this.isLost ? 'interrupted' : failure === undefined ? 'succeeded' : 'failed';
     const end = { endedAt: Date.now(), error: failure && errorFacts(failure.error) };
-    void (isSkipped ? this.job.tell({ kind: 'skipped', run: this.state(outcome) }) : this.tell(outcome, end));
+    void (isSkipped
+      ? this.job.record({ kind: 'skipped', run: this.state(outcome) })
+      : this.recordOutcome(outcome, end));
   }
 
-  private tell(outcome: StoredRun['outcome'], end?: Pick<StoredRun, 'endedAt' | 'error'>): Promise<void> {
-    return this.job.tell({ kind: 'run', run: { ...this.state(outcome), ...end }, ttl: this.ttl });
+  private recordOutcome(
+    outcome: StoredRun['outcome'],
+    end?: Pick<StoredRun, 'endedAt' | 'error'>,
+  ): Promise<void> {
+    return this.job.record({ kind: 'run', run: { ...this.state(outcome), ...end }, ttl: this.ttl });
   }
 
   private state(outcome: StoredRun['outcome']): StoredRun {
-    return { ...this.facts, outcome, next: this.job.next() };
+    return { ...this.runInfo, outcome, next: this.job.next() };
   }
 }

@@ -33,9 +33,9 @@ const MAX_PAUSE_MS = 1_000;
  * Tracks the claims that are in progress. The shutdown waits for them, because once this server has claimed a tick, no other server will
  * run that tick.
  */
-export class OpenClaims {
+export class PendingClaims {
   private readonly closing = new AbortController();
-  private readonly open = new Set<Promise<unknown>>();
+  private readonly pending = new Set<Promise<unknown>>();
 
   constructor() {
     // Every claim that pauses before a retry adds an abort listener, and Node would warn of a leak above ten listeners.
@@ -52,8 +52,8 @@ export class OpenClaims {
   }
 
   track<T>(claiming: Promise<T>): Promise<T> {
-    const forget = (): boolean => this.open.delete(claiming);
-    this.open.add(claiming);
+    const forget = (): boolean => this.pending.delete(claiming);
+    this.pending.add(claiming);
     claiming.then(forget, forget);
     return claiming;
   }
@@ -63,14 +63,14 @@ export class OpenClaims {
    */
   async close(): Promise<void> {
     this.closing.abort();
-    if (this.open.size === 0) return;
-    await Promise.allSettled(this.open);
+    if (this.pending.size === 0) return;
+    await Promise.allSettled(this.pending);
     await nextTurn();
   }
 }
 
 /** The parameters with which one process claims one tick. */
-export interface Claim {
+export interface ClaimRequest {
   readonly strategy: LockStrategy;
   /** The job's keys, joined into one string. */
   readonly key: string;
@@ -112,8 +112,8 @@ export class TickRetries {
 }
 
 /** Whether the store has rejected a lock because it has just restarted. Such an error doesn't show that another server has the tick. */
-export function isGracePeriod(refusal: unknown): boolean {
-  return refusal instanceof LockBusyError && refusal.isGracePeriod === true;
+export function isGracePeriod(lockError: unknown): boolean {
+  return lockError instanceof LockBusyError && lockError.isGracePeriod === true;
 }
 
 /** For how many milliseconds a tick stays claimed. */
@@ -124,7 +124,7 @@ function claimDuration({ at, until }: Tick): number {
 /**
  * Whether a claim that was made on time would not have expired yet. After that expiry, a free claim doesn't prove that the tick never ran.
  */
-export function isClaimKept(tick: Tick): boolean {
+export function isWithinClaimLifetime(tick: Tick): boolean {
   return Date.now() < tick.at + claimDuration(tick);
 }
 
@@ -141,26 +141,26 @@ export async function claimTick({
   ttl,
   retries,
   waitsForStore,
-}: Claim): Promise<boolean> {
+}: ClaimRequest): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
   // After a try without a response, a busy claim may be this process's own try, which expires within one `ttl`. This is the time until
   // which a busy claim is retried for that reason. It is undefined while the store is unavailable.
-  let doubtEndsAt: number | undefined = -Infinity;
+  let retryBusyUntil: number | undefined = -Infinity;
 
   for (;;) {
     const sentAt = performance.now();
-    const refusal = await tryClaim(strategy, request);
-    if (refusal === undefined) return true;
-    if (isGracePeriod(refusal)) {
+    const lockError = await tryClaim(strategy, request);
+    if (lockError === undefined) return true;
+    if (isGracePeriod(lockError)) {
       if (await retries?.next()) continue;
-      throw refusal;
+      throw lockError;
     }
-    const isBusy = refusal instanceof LockBusyError;
-    doubtEndsAt = isBusy ? (doubtEndsAt ?? performance.now() + ttl + MAX_PAUSE_MS) : undefined;
-    if (sentAt > (doubtEndsAt ?? Infinity)) return false;
+    const isBusy = lockError instanceof LockBusyError;
+    retryBusyUntil = isBusy ? (retryBusyUntil ?? performance.now() + ttl + MAX_PAUSE_MS) : undefined;
+    if (sentAt > (retryBusyUntil ?? Infinity)) return false;
     if (waitsForStore && (await retries?.next())) continue;
     if (isBusy) return false;
-    throw refusal;
+    throw lockError;
   }
 }
 

@@ -17,7 +17,7 @@ import { labelOf } from '../../../core/decorators/method-wrapping.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
 
 /** How many steps the check looks ahead in two schedules. Eight steps cover a week of daily ticks, and each step costs milliseconds. */
-const MAX_STEPS = 8;
+const MAX_LOOKAHEAD_STEPS = 8;
 
 interface Method {
   readonly instance: object;
@@ -51,26 +51,28 @@ export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
   for (const [index, job] of jobs.entries()) {
     // Two jobs with the same name can't collide, because the scheduler keeps only one of them.
     const others = jobs.slice(0, index).filter(({ schedule }) => schedule.name !== job.schedule.name);
-    const rival = others.find((other) => areRivals(other, job) && willMeet(other.schedule, job.schedule));
-    if (rival !== undefined) throw clashOf(rival, job);
+    const rival = others.find(
+      (other) => areRivals(other, job) && willShareTick(other.schedule, job.schedule),
+    );
+    if (rival !== undefined) throw collisionErrorOf(rival, job);
   }
 }
 
 /** Remembers the last tick of each job, to detect at run time the collisions that the startup couldn't foresee. */
-export class SharedTicks {
+export class TickCollisionDetector {
   private readonly lastFired = new Map<Method, Claimant & { readonly tick: Tick }>();
 
   /** @throws {LockConfigurationError} a rival job has just fired the same tick. */
-  noteFiring(job: Claimant, tick: Tick): void {
+  recordFiring(job: Claimant, tick: Tick): void {
     for (const other of this.lastFired.values())
-      if (areRivals(other, job) && isDeepStrictEqual(other.tick, tick)) throw clashOf(other, job);
+      if (areRivals(other, job) && isDeepStrictEqual(other.tick, tick)) throw collisionErrorOf(other, job);
     this.lastFired.set(job.method, { ...job, tick });
   }
 }
 
 type Pair = readonly [string, string];
 
-export function sameTicks(labels: Pair, [one, other]: Pair): LockConfigurationError {
+export function tickCollisionError(labels: Pair, [one, other]: Pair): LockConfigurationError {
   const keys =
     one === other
       ? `the key "${printable(one)}"`
@@ -82,9 +84,9 @@ export function sameTicks(labels: Pair, [one, other]: Pair): LockConfigurationEr
   );
 }
 
-function clashOf(one: Claimant, other: Claimant): LockConfigurationError {
+function collisionErrorOf(one: Claimant, other: Claimant): LockConfigurationError {
   const labelOfJob = ({ method }: Claimant): string => labelOf(method.instance, method.propertyKey);
-  return sameTicks([labelOfJob(one), labelOfJob(other)], [one.key, other.key]);
+  return tickCollisionError([labelOfJob(one), labelOfJob(other)], [one.key, other.key]);
 }
 
 function areRivals(one: Claimant, other: Claimant): boolean {
@@ -96,8 +98,8 @@ function areRivals(one: Claimant, other: Claimant): boolean {
   return one.method.propertyKey !== propertyKey || one.method.instance.constructor !== instance.constructor;
 }
 
-function willMeet(one: Schedule, other: Schedule): boolean {
-  for (let step = 0, after = Date.now(); step < MAX_STEPS; step += 1) {
+function willShareTick(one: Schedule, other: Schedule): boolean {
+  for (let step = 0, after = Date.now(); step < MAX_LOOKAHEAD_STEPS; step += 1) {
     const [a, b] = [one, other].map((each) => tickAfter(each, after));
     if (a === null || b === null) return false;
     if (isDeepStrictEqual(a.tick, b.tick)) return true;
@@ -106,17 +108,17 @@ function willMeet(one: Schedule, other: Schedule): boolean {
   return false;
 }
 
-const foreseen = new WeakMap<Schedule, readonly { readonly after: number; readonly next: Due }[]>();
+const nextTickCache = new WeakMap<Schedule, readonly { readonly after: number; readonly next: Due }[]>();
 
 /**
  * The next tick of a schedule, with a cache. Each job is compared with all other jobs of its key, so without the cache twenty nightly jobs
  * would delay the startup by seconds.
  */
 function tickAfter(schedule: Schedule, after: number): Due | null {
-  const known = foreseen.get(schedule) ?? [];
+  const known = nextTickCache.get(schedule) ?? [];
   const found = known.find((each) => each.after <= after && after < each.next.at);
   if (found !== undefined) return found.next;
   const next = nextTickOf({ ...schedule, startsAt: undefined }, after);
-  if (next !== null) foreseen.set(schedule, [...known, { after, next }]);
+  if (next !== null) nextTickCache.set(schedule, [...known, { after, next }]);
   return next;
 }

@@ -24,11 +24,17 @@ import { watchCalls } from '../../../core/features/jobs/job-call-observer.js';
 import type { LockStrategyProvider } from '../../../core/execution/lock-strategy.provider.js';
 import type { LockedMethod } from '../../../core/decorators/locked-method-registry.js';
 import type { MethodKey } from '../../../core/decorators/method-key.js';
-import { overdueTimeOf, planHangWarning } from './hang-warning.js';
+import { overdueTimeOf, scheduleHangWarning } from './hang-warning.js';
 import { JobRecorder } from './job-recorder.js';
 import { nextTickOf, scheduleOf, type Schedule } from '../cron/nest-schedule.js';
-import type { Claimant, SharedTicks } from './tick-collision-check.js';
-import { claimTick, isClaimKept, isGracePeriod, TickRetries, type OpenClaims } from './tick-claims.js';
+import type { Claimant, TickCollisionDetector } from './tick-collision-check.js';
+import {
+  claimTick,
+  isWithinClaimLifetime,
+  isGracePeriod,
+  TickRetries,
+  type PendingClaims,
+} from './tick-claims.js';
 import { TickReview } from './catch-up.js';
 
 /** The parts of an application that its jobs need. */
@@ -38,7 +44,7 @@ export interface JobParts {
   readonly events: LockEvents;
   readonly defaults: LockDefaults | undefined;
   readonly runtime: LockRuntime;
-  readonly claims: OpenClaims;
+  readonly claims: PendingClaims;
 }
 
 /** A job's method. The fields of `LockedMethod` describe the lowest lock decorator on the method. */
@@ -93,12 +99,12 @@ export class TickJob {
    */
   private readonly unclaimed = new WeakSet<Tick>();
 
-  /** @param all - the jobs of the application */
+  /** @param allJobs - the jobs of the application */
   constructor(
     private readonly app: JobParts,
     readonly method: JobMethod,
-    private readonly all: () => readonly TickJob[],
-    private readonly sharedTicks: SharedTicks,
+    private readonly allJobs: () => readonly TickJob[],
+    private readonly collisionDetector: TickCollisionDetector,
   ) {}
 
   /** The lock options that apply to the job's claims and to its record. */
@@ -138,7 +144,7 @@ export class TickJob {
    * The name of the job's strategy, and whether that strategy keeps job records. If the job's keys can't be resolved yet, the strategy is
    * chosen by the first segment of the key.
    */
-  home(): { readonly strategy: string; readonly keepsRecords: boolean } {
+  strategyInfo(): { readonly strategy: string; readonly keepsRecords: boolean } {
     const { strategies } = this.app;
     const strategy =
       this.tryTarget()?.event.strategy ?? strategies.nameFor(this.firstKey, this.options.strategy);
@@ -163,13 +169,13 @@ export class TickJob {
   /** Called after the application's bootstrap hooks, in which the application may have changed the job's schedule. */
   start(): void {
     this.hasStarted = true;
-    this.look();
+    this.pollSchedule();
   }
 
   /** Records any change of the job's schedule. If the job has just begun to fire on a new schedule, this also looks for a missed tick. */
-  look(): void {
+  pollSchedule(): void {
     if (!this.hasStarted || this.app.claims.isClosed) return;
-    if (!this.target?.recorder?.noteSchedule()) return;
+    if (!this.target?.recorder?.recordScheduleChange()) return;
     // Like a normal run, a late run must not start before the cron job's `initialDelay` is over.
     this.target.review?.start(Math.max(0, (this.schedule?.startsAt ?? 0) - Date.now()));
   }
@@ -185,11 +191,11 @@ export class TickJob {
     // The application is shutting down. Leave the tick unclaimed, so that another server can run it.
     if (this.app.claims.isClosed) return;
     if (target === undefined) return void (await call());
-    this.look();
+    this.pollSchedule();
     // A test can simulate a missed tick with `fireTick`. That tick runs only if `catchUp` allows it, and the job wasn't stopped.
     if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
       return;
-    this.sharedTicks.noteFiring(this.claimantOf(target), tick);
+    this.collisionDetector.recordFiring(this.claimantOf(target), tick);
     const retries = this.retriesOf(tick);
     try {
       await this.claimAndRun(target, tick, this.claimOnTime(target, tick, retries), call, retries);
@@ -242,7 +248,7 @@ export class TickJob {
     try {
       return key.resolve(instance, args);
     } catch (cause) {
-      if (catchUp !== undefined) throw noKeyToCatchUp(label, cause);
+      if (catchUp !== undefined) throw missingCatchUpKeyError(label, cause);
       const { holdAtLeast, waitTime } = resolveLockOptions(jobLock.options, this.app.defaults);
       return holdAtLeast > waitTime ? [] : [key.template ?? label];
     }
@@ -264,7 +270,7 @@ export class TickJob {
     const old = this.target;
     if (old?.key === key && old.event.strategy === name) return old;
     old?.review?.stop();
-    void old?.recorder?.forget();
+    void old?.recorder?.deleteRecord();
     const event = eventOf({ ...this.method, template: methodKey.template }, first, name);
     const locks = keys.map((each) => storedKey(each, resolveLockOptions(jobLock.options, this.app.defaults)));
     return (this.target = this.withRecord({ key, keys, locks, event, strategy: strategies.get(name) }));
@@ -281,7 +287,7 @@ export class TickJob {
       ttl: this.optionsFor(keys[0]).ttl,
       schedule: () => this.schedule,
       siblings: () =>
-        this.all()
+        this.allJobs()
           .filter((other) => other !== this && other.target?.key === key)
           .flatMap((other) => other.target?.recorder?.scheduleText ?? []),
     });
@@ -357,9 +363,9 @@ export class TickJob {
       // If the job's record was deleted, this creates the record again, just as a server's startup does.
       const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
-        const warning = timed && planHangWarning(timed, overdueAt);
-        const asksAgain = (refusal: unknown): Promise<boolean> =>
-          this.asksAgain(refusal, target, tick, retries);
+        const warning = timed && scheduleHangWarning(timed, overdueAt);
+        const asksAgain = (lockError: unknown): Promise<boolean> =>
+          this.shouldRetryAcquire(lockError, target, tick, retries);
         try {
           await (run === undefined
             ? watchCalls({ ...UNRECORDED, label, asksAgain }, call)
@@ -377,18 +383,18 @@ export class TickJob {
    * Called when the tick is claimed, but the job's own key couldn't be acquired. Resolves to whether to try again. That is the case if the
    * key is in a grace period, for example because it lives on another node of a Redis Cluster than the claim, and that node has restarted.
    */
-  private async asksAgain(
-    refusal: unknown,
+  private async shouldRetryAcquire(
+    lockError: unknown,
     target: Target,
     tick: Tick,
     retries: TickRetries,
   ): Promise<boolean> {
-    if (!isGracePeriod(refusal)) {
-      if (refusal instanceof LockBusyError) this.warnOfSkip(target, tick, refusal);
+    if (!isGracePeriod(lockError)) {
+      if (lockError instanceof LockBusyError) this.warnOfSkip(target, tick, lockError);
       return false;
     }
     if (await retries.next()) return true;
-    this.warnOfLostTick(tick, refusal);
+    this.warnOfLostTick(tick, lockError);
     return false;
   }
 
@@ -406,7 +412,8 @@ export class TickJob {
       const next = target.locks.some((each) => locks.includes(each)) ? nextTickOf(schedule, tick.at) : null;
       return next !== null && spanOf(next.tick) <= spanOf(tick);
     };
-    if (this.unclaimed.has(tick) || (spanOf(tick) < MIN_RARE_SPAN_MS && !this.all().some(isRival))) return;
+    if (this.unclaimed.has(tick) || (spanOf(tick) < MIN_RARE_SPAN_MS && !this.allJobs().some(isRival)))
+      return;
     const { label } = this.method;
     if (!this.skipWarnings.allows(label)) return;
     new Logger('DistributedLock').warn(
@@ -415,8 +422,8 @@ export class TickJob {
     );
   }
 
-  private warnOfLostTick({ at }: Tick, refusal: unknown): void {
-    const why = isGracePeriod(refusal)
+  private warnOfLostTick({ at }: Tick, lockError: unknown): void {
+    const why = isGracePeriod(lockError)
       ? 'has restarted or lost data, and keeps locks closed for a grace period'
       : 'is unavailable';
     new Logger('DistributedLock').warn(
@@ -439,7 +446,7 @@ export class TickJob {
     const claiming = this.claim(target, tick);
     // The process may have been suspended since the review. If an earlier claim could have expired by now, the tick may have run already.
     const isOwn = claiming.then(
-      (isGranted) => isGranted && isClaimKept(tick),
+      (isGranted) => isGranted && isWithinClaimLifetime(tick),
       () => false,
     );
     this.claimAndRun(target, tick, isOwn, call).catch((error: unknown) => logger.error(error));
@@ -447,7 +454,7 @@ export class TickJob {
   }
 }
 
-function noKeyToCatchUp(label: string, cause: unknown): LockKeyError {
+function missingCatchUpKeyError(label: string, cause: unknown): LockKeyError {
   return new LockKeyError(
     `${label} has catchUp, which needs its key before the call. If a decorator above it supplies the values, remove catchUp. ${String(cause)}`,
     { cause },
