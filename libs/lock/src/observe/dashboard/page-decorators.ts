@@ -1,7 +1,7 @@
 /**
- * Applies the option `decorators`. Each decorator goes on the controller and on all its handlers, because some guards read only the
- * metadata of the class, and others only that of the handler. A decorator that can't be applied there is refused, because the
- * page could stay open. One that does nothing is accepted.
+ * Applies the option `decorators` of `LockDashboardModule`. Each decorator goes on the controller and on all its handlers, because some
+ * guards read only the metadata of the class, and others only that of the handler. If a decorator can't be applied there, `forRoot` throws,
+ * because the dashboard could otherwise be left unprotected. A decorator that does nothing is accepted.
  */
 import type { Type } from '@nestjs/common';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -10,7 +10,10 @@ export type PageDecorator = ClassDecorator | MethodDecorator;
 
 type Handler = (...args: unknown[]) => unknown;
 
-/** Nest's metadata of `@UseGuards()`, `@UseInterceptors()` and `@UsePipes()`. Nest runs those of a class, and those of its handler. */
+/**
+ * Nest's metadata keys of `@UseGuards()`, `@UseInterceptors()` and `@UsePipes()`. Nest runs the enhancers of both the class and the
+ * handler.
+ */
 const ENHANCERS = ['__guards__', '__interceptors__', '__pipes__'];
 /** Nest's metadata of `@Controller()`, `@Get()` and `@Post()`. */
 const PATH = 'path';
@@ -32,7 +35,9 @@ export function decorate(controller: Type, decorators: readonly PageDecorator[])
   }
 }
 
-/** Gives a controller its own handlers, because all pages of the process share the inherited ones. */
+/**
+ * Gives a controller its own copies of the handlers. All dashboards in a process inherit the same handlers, and would share their metadata.
+ */
 function copyHandlers(prototype: object): readonly Handler[] {
   const inherited = Object.getPrototypeOf(prototype) as Readonly<Record<string, Handler>>;
   const names = Object.getOwnPropertyNames(inherited).filter((name) =>
@@ -72,7 +77,7 @@ function apply(decorator: PageDecorator, controller: Type, handlers: readonly Ha
       prototype[handler.name],
     ];
     if (values.some((value) => value !== handler)) throw new Error('it replaces a handler');
-    // Otherwise these would run twice.
+    // Take the enhancers that the decorator has added to the class off the handler again, or they would run twice.
     onClass.forEach((key, place) => Reflect.defineMetadata(key, before[place], handler));
   }
 }

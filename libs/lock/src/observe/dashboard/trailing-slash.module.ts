@@ -17,12 +17,12 @@ interface Reply {
 const SCRIPT = 'page.js';
 
 /**
- * Redirects `/locks/` to `/locks` on Fastify, where those are two routes, and Nest strips the slash from the path of a controller.
- * The page is served only at its own route, so the application's guards and middleware always apply.
+ * On Fastify, redirects `/locks/` to `/locks`. Fastify treats those as two routes, and Nest strips the trailing slash from a controller's
+ * path. This is a redirect and not a second copy of the page, so that the application's guards and middleware always apply.
  */
 @Module({})
 export class TrailingSlashModule implements NestModule, OnModuleInit {
-  /** The addresses of the page with a slash, below the application's prefixes. */
+  /** The dashboard's URLs with a trailing slash, including the application's prefixes. */
   private readonly folders = new Set<string>();
   private readonly segments: readonly string[];
 
@@ -42,7 +42,7 @@ export class TrailingSlashModule implements NestModule, OnModuleInit {
   }
 
   onModuleInit(): void {
-    // Relative, so that it works behind a proxy.
+    // The location is relative, so that the redirect works behind a proxy.
     const location = `../${this.segments.at(-1)}`;
     for (const folder of this.folders) {
       try {

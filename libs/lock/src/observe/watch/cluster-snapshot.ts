@@ -1,3 +1,7 @@
+/**
+ * Collects what all processes and the store know about the locks of one strategy. The dashboard, the CLI and `LockService.list()` are all
+ * built on such a cluster snapshot. A snapshot also says what it may have missed, so that nobody reports an all-clear by mistake.
+ */
 import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
 import { FIFTEEN_MINUTES, RECENT, usualDuration } from '../../core/diagnostics/call-history.js';
@@ -45,28 +49,28 @@ import { count, sentences, serverOf, withPid } from './model/formatting.js';
 export interface ClusterSnapshot {
   readonly strategy: string;
   readonly store: StoreState;
-  /** Why the store, and so the other processes, could not be asked. */
+  /** Set if the store, and therefore the other processes, could not be queried. */
   readonly failure?: Error;
   readonly processes: number;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures: number;
   /** How far the history of the oldest process goes back. */
   readonly age: number;
-  /** Whether other processes share the locks, and can't be asked. */
+  /** True if other processes share the locks, but the strategy can't query those processes. */
   readonly isAlone: boolean;
   readonly coverage?: Coverage;
-  /** Those that answered, by their names in the store: one per strategy. */
+  /** The processes that have responded, by their names in the store. A process has one such name for each strategy. */
   readonly answered: ReadonlyMap<string, ListedProcess>;
   /** Which locks are missing, and why. */
   readonly limitation?: string;
-  /** The part of `limitation` that says why this survey may have missed a stuck lock. */
+  /** The part of `limitation` that says why this snapshot may have missed a stuck lock. */
   readonly gap?: string;
   readonly templates: ReadonlyMap<string, Template>;
-  /** The keys that matter to the request. With a search, those that match. */
+  /** The keys that matter to the request. With a search, these are the keys that match. */
   readonly candidates: ReadonlySet<string>;
-  /** The lanes of the requested keys, and of the keys that their holders and waiters hold or want. */
+  /** The views of the requested keys, and of the other keys that their holders and waiters hold or wait for. */
   readonly lanes: ReadonlyMap<string, LockView>;
-  /** How many keys have no lane, though they matter. */
+  /** How many keys matter to the request, but have no view. */
   readonly more: number;
   /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
   readonly longHolds: readonly LockView[];
@@ -74,37 +78,39 @@ export interface ClusterSnapshot {
 }
 
 export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
-  /** A key that is reported even if it doesn't matter, with other keys of its template. */
+  /** A key to report in any case, together with other keys of its template. */
   readonly key?: string;
-  /** How many `longHolds` the survey has at most. */
+  /** The maximum number of `longHolds` in the snapshot. */
   readonly oldest?: number;
-  /** How many keys are checked at most, to find the worst. */
+  /** The maximum number of keys that are checked in order to find the worst ones. */
   readonly checked?: number;
   /** The names of the application's other strategies. */
   readonly otherStrategies?: readonly string[];
-  /** Milliseconds that the store has for its list of all locks. */
+  /** How many milliseconds the store may take to list all locks. */
   readonly listTimeout?: number;
 }
 
-/** Keys that the store is asked about at one time. */
+/** The maximum number of keys that are looked up in the store in one round. */
 const MAX_INSPECTED = 100;
-/** Those of them that are not among the worst keys, but that only the store can clear. */
+/**
+ * Within one round, the maximum number of keys that are not among the worst, but of which only the store can tell that they aren't stuck.
+ */
 const MAX_UNCLEAR = 40;
-/** Brief reports of all processes together. Redis ends a connection with 32 MB of unread messages. */
+/** The maximum number of brief key reports from all processes together. Redis closes a connection that has 32 MB of unread messages. */
 const MAX_BRIEF_REPORTS = 5_000;
-/** A store that is silent for longer is left out (milliseconds). */
+/** If the store takes longer to report about single keys, the snapshot does without those reports. */
 const STORE_TIMEOUT = 500;
-/** The same for its list of all locks, without which the answer is wrong. */
+/** How long the store may take to list all locks. This limit is higher, because the snapshot would be wrong without the list. */
 const LIST_TIMEOUT = 5_000;
-/** Names this process if the store has no names for processes. */
+/** The name of this process if the store has no names for processes. */
 const HERE = 'this process';
 
 /**
- * Asks all processes of a strategy twice: which keys matter, and then all about those. If more matter than `limit`, a brief
- * question in between finds the worst, by the same rule that names their trouble afterwards.
+ * Takes a snapshot by querying all processes of a strategy twice: first for the keys that matter, and then for the details of those keys.
+ * If more than `limit` keys matter, a brief query in between finds the worst ones, by the same rules that later name their trouble.
  *
- * @param calls - the calls of this process; undefined if it only watches, and has no locks
- * @param cleared - what the store has told earlier surveys of this strategy
+ * @param calls - the calls of this process. Undefined in the CLI, which only observes and has no locks.
+ * @param cleared - the keys that the store has reported as not stuck to earlier snapshots of this strategy
  */
 export async function surveyOf(
   name: string,
@@ -127,7 +133,7 @@ export async function surveyOf(
   const onlyInspects = peers !== undefined || (isAlone && strategy.list === undefined);
   const startedAt = performance.now();
   const answered = new Map<string, Answer>();
-  /** Hosts whose answers this version can't read. */
+  /** The hosts whose responses this version of the library can't read. */
   const others = new Set<string>();
   let failure: Error | undefined;
   const reading =
@@ -153,13 +159,13 @@ export async function surveyOf(
     return answers;
   };
 
-  // Processes report twice as many, because some of them will be in trouble.
+  // Request twice as many long holds as are needed, because some of them will be listed as troubled instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
-  // Processes name more keys than are shown, so that each is counted once.
+  // Request more keys than are shown. If processes only counted their further keys, a key that several report would be counted twice.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
     ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SUMMARY),
-    // A store that has just failed would take as long again.
+    // Don't request the list from a store that has just failed to respond, because that would time out as well.
     listOf(strategy, key === undefined && failure === undefined ? search : undefined, listTimeout).catch(
       (error: Error) => {
         failure = error;
@@ -176,7 +182,7 @@ export async function surveyOf(
   const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
   const candidates = candidatesOf(all, listed.values(), longHeld);
   const weightOf = (each: string): number => candidates.get(each) ?? WANTED;
-  /** Keys that may be stuck, and that the store has not reported. */
+  /** The keys that may be stuck, and about which the store has not reported. */
   const unclear = new Set<string>();
   let isAnswerMissing = false;
   const look = async (keys: readonly string[], isBrief = false): Promise<void> => {
@@ -207,7 +213,8 @@ export async function surveyOf(
         weightOf(each) >= MAY_BE_STUCK && ![...told.values()].some(({ isClosed }) => isClosed);
       if (onlyInspects && seen === undefined && mayBeStuck && needsStore(lane, isAlone)) unclear.add(each);
       else unclear.delete(each);
-      // Only the store can say that a lock is free.
+      // If no process holds the requested key, only the store can confirm that it is free. Without the store's response, the snapshot
+      // fails.
       if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
         failure ??= new LockUnavailableError('it does not answer', { key, strategy: name });
       }
@@ -217,12 +224,12 @@ export async function surveyOf(
   if (ranked.length > limit)
     await look(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
   const worst = [...new Set([...worstFirst(lanes).map((lane) => lane.key), ...ranked])].slice(0, limit);
-  // A search for a whole key also asks the store, which knows the holders that no process reports.
+  // The search text may be a whole key. Look that key up in the store too, which knows holders that no process reports.
   const searched = isOverlong(search) ? [] : likelyKeys(search);
   await look(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
   const related = relatedTo([...lanes.values()]).filter((each) => lanes.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
-  // Calls want or wanted these keys, and no process has explained them. Most are free, as after a double click.
+  // Calls wait or have waited for these keys, and no process reports a holder. Most of these keys are free by now, as after a double click.
   const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
     (each) => (unclear.has(each) || !lanes.has(each)) && weightOf(each) >= WANTED && weightOf(each) < LOST,
   );
@@ -233,12 +240,12 @@ export async function surveyOf(
   await look([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
   const longHolds = [...oldestHolds].filter(([each]) => !lanes.has(each)).slice(0, oldest);
-  // The overview counts these keys as held, so it leaves out those whose refusals are explained.
+  // The overview counts the keys without a view as held. So skip the keys that were only busy for a moment, and are known to be fine.
   const leftOut = [...candidates].filter(
     ([each, weight]) =>
       !lanes.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
-  // The keys that a process has only counted weigh no more than the last that it has named.
+  // A process names its heaviest keys, and only counts the rest. So none of the rest weighs more than the last key that was named.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
     onlyInspects || longHeld.size > 0 || [...lanes.values()].some((lane) => longHoldOf(lane) > 0);
@@ -254,7 +261,7 @@ export async function surveyOf(
       ? `Not all locks of the strategy "${name}" could be checked and counted. Search for a key to check it.`
       : undefined;
   const silent = key === undefined ? silentHolderOf(lanes, () => postersOf(posted)) : undefined;
-  // An outage can't have begun before this answer.
+  // The store has just responded, so any recorded outage is over.
   if (calls !== undefined && failure === undefined) calls.historyOf(name).outage = undefined;
   return {
     strategy: name,
@@ -296,7 +303,7 @@ export async function surveyOf(
   };
 }
 
-/** The keys that their holders wait for, which may be the cause of trouble, and then those that their waiters hold. */
+/** The keys that the holders of these locks wait for, which may be the cause of trouble, followed by the keys that their waiters hold. */
 function relatedTo(lanes: readonly LockView[]): readonly string[] {
   const shown = lanes.filter(({ isBrief }) => isBrief !== true);
   return [
@@ -308,7 +315,7 @@ function relatedTo(lanes: readonly LockView[]): readonly string[] {
   ];
 }
 
-/** The long holds by key, the oldest first, each with its process. It skips those of an unknown shape. */
+/** Groups the long holds of all processes by key, the oldest first. Holds in an unknown format, as from another version, are skipped. */
 function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
   const all: HoldOfProcess[] = [];
   for (const [process, { longHolds }] of summaries) {
@@ -322,7 +329,7 @@ function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<strin
 
 type HoldOfProcess = readonly [process: string, hold: LongHold];
 
-/** Its timeline has only the present hold. */
+/** Turns a long hold into a `KeyReport`. The report has only the current hold, and no history or waiters. */
 function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
   return [
     process,
@@ -341,9 +348,10 @@ function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly
 }
 
 /**
- * Gives a name to each process that its host doesn't tell from the others. Containers can have the same process id, too.
+ * Gives each process a display name if its host name alone is ambiguous. The name has the process id, and also a part of the application's
+ * id if two containers have the same process id.
  *
- * @param isAlone - whether there may be processes that were not asked
+ * @param isAlone - whether there may be other processes that were not queried
  */
 function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): ReadonlyMap<string, ListedProcess> {
   const all = [...answered.values()];
@@ -357,7 +365,7 @@ function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): Readonl
   );
 }
 
-/** Says how many calls wait for the locks that waiters hold. */
+/** For each lock that a waiter holds, fills in how many calls wait for that lock. */
 function withCounts(lanes: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
   const counted = (call: ListedWaiter): ListedWaiter => ({
     ...call,
@@ -366,7 +374,7 @@ function withCounts(lanes: ReadonlyMap<string, LockView>): ReadonlyMap<string, L
   return new Map([...lanes].map(([key, lane]) => [key, { ...lane, queue: lane.queue.map(counted) }]));
 }
 
-/** @throws {LockUnavailableError} the store is silent for `timeout` milliseconds. */
+/** @throws {LockUnavailableError} the store has not responded within `timeout` milliseconds. */
 async function inTime<Result>(answer: Promise<Result>, timeout: number): Promise<Result> {
   const late = sleep(timeout, undefined, { ref: false });
   const result = await Promise.race([answer, late]);
@@ -375,8 +383,8 @@ async function inTime<Result>(answer: Promise<Result>, timeout: number): Promise
 }
 
 /**
- * The locks that processes hold, where only the store knows them all. Those that only `holdAtLeast` closes are left out, because
- * each tick of a job leaves one.
+ * Lists the held locks from the store, for a strategy whose processes can't query each other. Locks that only `holdAtLeast` keeps closed
+ * are left out, because each tick of a job leaves such a lock behind.
  *
  * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
  */
@@ -392,7 +400,7 @@ async function listOf(
     timeout,
   );
   const text = search.toLowerCase();
-  // Each holder is named "process 7 on web-1", so a search for "pro" would find all.
+  // Each holder has a name like "process 7 on web-1". Ignore those fixed words, or a search for "pro" would match every lock.
   const isNamed = (name: string): boolean =>
     (text.includes(' ') ? name : name.replace(/process (\d+) on/, '$1')).toLowerCase().includes(text);
   const hasKey = keyMatcher(search);
@@ -405,20 +413,20 @@ async function listOf(
   return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
 }
 
-/** What the store reports about each key. Undefined for those that it doesn't report in time. */
+/** Looks up each key in the store. An entry is undefined or missing if the store has not reported that key in time. */
 async function inspect(
   strategy: LockStrategy,
   keys: readonly string[],
 ): Promise<readonly (LockState | undefined)[]> {
   const endsAt = performance.now() + STORE_TIMEOUT;
-  // This process may have been paused, so it first reads what has arrived.
+  // This process may have been paused past the timeout. Give the event loop one more turn, to read the responses that have arrived.
   const end = sleep(STORE_TIMEOUT, undefined, { ref: false }).then(() => turn(undefined));
-  // Async, because an application's own strategy may throw at once.
+  // This function is async so that it rejects, and doesn't throw, if a custom strategy throws synchronously.
   const ask = async (key: string): Promise<LockState | undefined> => strategy.inspect?.(key);
   const look = (key: string): Promise<LockState | undefined> =>
     Promise.race([ask(key).catch(() => undefined), end]);
   if (strategy.peers !== undefined) return Promise.all(keys.map(look));
-  // Each inspection may take a connection that the application needs.
+  // Look up one key at a time, because each lookup may take a connection that the application needs.
   const seen: (LockState | undefined)[] = [];
   for (const key of keys) if (performance.now() < endsAt) seen.push(await look(key));
   return seen;
@@ -437,8 +445,8 @@ function missingOf(
 }
 
 /**
- * Names a long hold that may be stuck unseen. Calls in the holder's own process wait in its memory, so only a notice tells of them. A
- * process of an earlier release posts none.
+ * Returns a warning about a long hold that may be stuck without anyone noticing. Calls in the holder's own process wait in that process's
+ * memory, so only a notice can reveal them. A process with an earlier release of the library posts no notices.
  */
 function silentHolderOf(
   lanes: ReadonlyMap<string, LockView>,
@@ -496,7 +504,7 @@ interface Told extends TemplateSummary {
   readonly process: ListedProcess | undefined;
 }
 
-/** Adds all processes at once, because a hundred of them one by one take seconds. */
+/** Adds up one template's summaries from all processes in a single pass. Merging a hundred processes one by one would take seconds. */
 function merged(strategy: string, template: string, all: readonly Told[]): Template {
   const leader = all.find(({ leads }) => leads !== undefined);
   const isJob = all.some((told) => told.isJob);

@@ -1,12 +1,12 @@
 /**
- * The jobs of the live page. After a failure, a job stays in trouble until a run succeeds. A job without a record, such as one without
- * `oncePerTick`, shows only the runs that the servers remember.
+ * Builds the dashboard's rows for jobs, from the runs that the servers remember. A job without a record, such as one without `oncePerTick`,
+ * has no other source. After a failure, a job stays in trouble until a run succeeds.
  */
 import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
 import { activityOf, MAX_HOLDS, sum, type LockView, type Template } from './model/lock-view.js';
 import type { Hold, JobRow } from './model/dashboard.types.js';
 
-/** A job as its processes remember it. */
+/** The row of a job, from the runs that the processes remember. */
 export function jobOf({
   strategy,
   template,
@@ -19,7 +19,7 @@ export function jobOf({
   return {
     strategy,
     template,
-    // Processes with more runs than that sent only the last one. The page then draws one bar per step of ten seconds.
+    // A process with more than `MAX_HOLDS` runs has sent only the last one. The dashboard then draws one bar for each step of ten seconds.
     runs: sum(steps.taken) > MAX_HOLDS ? [] : runs.filter(({ to }) => to < FIFTEEN_MINUTES),
     elsewhere,
     activity: activityOf(steps),
@@ -30,7 +30,7 @@ export function jobOf({
   };
 }
 
-/** The job that has this lock, if any. Of a template with parameters, only the runs of this key count. */
+/** The row of the job that takes this lock, if there is one. If the job's template has placeholders, only the runs with this key count. */
 export function jobOfLane(
   { key, strategy, past, holds, activity }: LockView,
   template?: Template,
@@ -42,7 +42,7 @@ export function jobOfLane(
   return last && { strategy, template: key, runs: holds, activity, last, lastSuccess, ...troubleOf(past) };
 }
 
-/** The run that goes on, or else the one that ended last. */
+/** The run that is still going, or otherwise the run that ended last. */
 export function latest(runs: readonly Hold[]): Hold | undefined {
   return runs.reduce<Hold | undefined>(
     (best, run) =>
@@ -51,7 +51,10 @@ export function latest(runs: readonly Hold[]): Hold | undefined {
   );
 }
 
-/** How the last run that ended went wrong. A later run on a server that can't be asked may have gone well. */
+/**
+ * The job's trouble, if its last finished run went wrong. No trouble is reported if another server, which can't be queried, has run the job
+ * since, because that run may have succeeded.
+ */
 function troubleOf(
   runs: readonly Hold[],
   elsewhere: readonly number[] = [],

@@ -3,21 +3,23 @@ import { isLike, type Summary } from './model/peer-protocol.js';
 import { MIN_STUCK } from './model/trouble-ranking.js';
 
 /*
- * Which keys are checked for trouble first. No process can tell alone that a lock is stuck, because one holds it and another
- * waits. So each gives its keys a weight: a loss weighs most, then a wait, then a hold.
+ * Decides which keys are checked for trouble first. No process can tell by itself that a lock is stuck, because one process holds the lock
+ * while another one waits. So each process gives its keys a weight: a lost lock weighs most, then a wait, and then a hold.
  */
 
 export const LOST = 1e9;
-/** The least weight of a key that a call wants. Each millisecond of waiting adds 1. */
+/** The lowest weight of a key that a call waits for. Each millisecond of waiting adds 1. */
 export const WANTED = 1;
-/** A key with less weight is not stuck. A leader's followers give just this much, because they wait for days on purpose. */
+/**
+ * A key with a lower weight can't be stuck. A leader's followers give their key exactly this weight, because they wait for days on purpose.
+ */
 export const MAY_BE_STUCK = weightOfHold(MIN_STUCK);
 
 export function weightOfHold(held: number): number {
   return held / 1e9;
 }
 
-/** The keys of all processes and of the store, each once with its weight. Those that are wanted and held for long come first. */
+/** Merges the keys of all processes and of the store, and sorts them by weight. Keys that have both a waiter and a long hold come first. */
 export function candidatesOf(
   summaries: readonly Summary[],
   listed: Iterable<LockState>,
@@ -36,7 +38,7 @@ export function candidatesOf(
   return new Map([...weights].sort(([, one], [, other]) => other - one));
 }
 
-/** Checked here, because the report of another release may have another shape. */
+/** Reads `moreLongKeys` of a summary. Its shape is checked here, because a process with another release may send something else. */
 export function longKeysOf({ moreLongKeys }: Summary): readonly string[] {
   return isLike(moreLongKeys, ['']) ? moreLongKeys : [];
 }

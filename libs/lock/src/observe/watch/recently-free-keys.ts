@@ -1,28 +1,29 @@
 import { HELD_AT_LEAST, type LockState } from '../../contracts/lock-strategy.js';
 import { MIN_STUCK } from './model/trouble-ranking.js';
 
-/** Keys that the store is asked about at one time. */
+/** How many keys are looked up in the store as one group. */
 const GROUP_SIZE = 100;
-/** A survey asks about no further group after this time (milliseconds). The next survey goes on. */
+/** After this time, a snapshot looks up no further group. The next snapshot continues with the remaining keys. */
 const MAX_DURATION_MS = 2_000;
 
-/** Resolves to what the store reports about the first keys, as many as there was time for. */
+/** Resolves to what the store reports about the keys. If time runs out, the result covers only the first keys. */
 type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefined)[]>;
 
 /**
- * Keys that can't be stuck, because the store has lately reported them as free, or with a new holder.
+ * Caches the keys that can't be stuck, because the store has recently reported them as free, or with a new holder.
  *
- * If one server refuses a double click while another serves the first click, no process can tell that key from one whose holder
- * is silent. Only the store can. Its answer counts until a holder could be stuck, so an open page doesn't ask it every second.
+ * After a double click, one server may find a key busy while another server handles the first click. The first server can't tell that key
+ * from one whose holder hangs, and only the store can. The store's response is cached until a holder could have become stuck, so that an
+ * open dashboard doesn't query the store every second.
  */
 export class ClearedKeys {
   /** Until when each key can't be stuck. */
   private readonly until = new Map<string, number>();
 
   /**
-   * Returns the cleared ones of these keys.
+   * Returns those of the keys that can't be stuck. Keys that are not cached are looked up in the store.
    *
-   * @param tolerated - with more keys that the store doesn't clear, there is no all-clear anyway, so it isn't asked further
+   * @param tolerated - the lookups stop once more keys than this may be stuck, because an all-clear is impossible then anyway
    */
   async among(keys: readonly string[], tolerated: number, inspect: Inspect): Promise<ReadonlySet<string>> {
     const startedAt = performance.now();
@@ -43,7 +44,10 @@ export class ClearedKeys {
   }
 }
 
-/** The least milliseconds until a lock can be stuck. A lock with waiters has none, because it may be crowded now. */
+/**
+ * The earliest time, in milliseconds from now, at which a lock could be stuck. It is 0 for a lock with waiters, which may be crowded
+ * already.
+ */
 function timeUntilStuck(seen: LockState | undefined): number {
   if (seen === undefined || seen.waiters.length > 0) return 0;
   const ages = seen.holders.map(({ name, heldFor = Infinity }) => (name === HELD_AT_LEAST ? 0 : heldFor));

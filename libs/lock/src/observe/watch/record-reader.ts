@@ -3,22 +3,22 @@ import type { JobRecord } from '../../contracts/job-record.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { ago } from './model/formatting.js';
 
-/** For how long all viewers share one read. */
+/** The minimum pause between two reads. Meanwhile all viewers of the dashboard share the last result. */
 const MIN_PAUSE_MS = 3_000;
-/** For how long a picture waits for a read. A later picture gets what comes later. */
+/** For how long a request of the dashboard waits for a read. If the read takes longer, a later request gets its result. */
 const MAX_WAIT_MS = 500;
-/** The page says so when its records are older. */
+/** If the cached records are older than this, the dashboard says so. */
 const MAX_AGE_MS = 15_000;
 
 export interface Records {
   readonly records: readonly JobRecord[];
-  /** Why they are missing or old. It has no error's message, which may name users and addresses. */
+  /** Says why the records are missing or old. It never includes an error's message, which may name users and addresses. */
   readonly limitation?: string;
-  /** Whether the store has not answered any read yet. */
+  /** Whether the store has not responded to any read yet. */
   readonly isPending?: boolean;
 }
 
-/** The records of jobs in one store, for the live page. It reads only when asked, and one read at a time. */
+/** Reads and caches the job records of one store for the dashboard. It reads only on request, and never runs two reads at once. */
 export class RecordReader {
   private known: { readonly records: readonly JobRecord[]; readonly at: number } | undefined;
   private isRefused = false;
@@ -31,7 +31,7 @@ export class RecordReader {
     private readonly list: () => Promise<readonly JobRecord[]>,
   ) {}
 
-  /** Never rejects. While the store doesn't answer, the last records stay. */
+  /** Returns the records, and never rejects. While the store doesn't respond, it returns the last records that were read. */
   async read(): Promise<Records> {
     if (performance.now() >= this.nextReadAt) {
       this.waiting = Promise.race([this.refresh(), sleep(MAX_WAIT_MS, undefined, { ref: false })]);

@@ -1,6 +1,6 @@
 /*
- * Joins the records of jobs with ticks to what their processes remember. The record has the last run and the verdict.
- * The processes have the other runs of the last 15 minutes.
+ * Builds the dashboard's job rows from two sources. A job's record in the store has its last run and its status. The processes remember the
+ * job's other runs of the last 15 minutes.
  */
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
 import { storedForms } from '../../contracts/keys/stored-key.js';
@@ -12,13 +12,13 @@ import type { Hold, JobRow } from './model/dashboard.types.js';
 import type { ClusterSnapshot } from './cluster-snapshot.js';
 import { withPid } from './model/formatting.js';
 
-/** A job with ticks that the store knows, or else this application. */
+/** A job that runs once per tick: its record from the store, or, if there is no record, what this application knows about it. */
 export type ListedJob = JobRecord | OwnJob;
 
-/** Runs on one host that began closer together are one, by the clocks of two servers. */
+/** Two runs on one host whose starts are closer than this count as the same run. Their start times come from the clocks of two servers. */
 const MAX_SAME_RUN_MS = 10_000;
 
-/** Adds the jobs that have no record: their strategy keeps none, its table is missing, or the store was emptied. */
+/** Adds the application's jobs that have no record, because their strategy keeps none, the table is missing, or the store was emptied. */
 export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[]): readonly ListedJob[] {
   const hasRecord = ({ strategy, key, label, schedule }: OwnJob): boolean =>
     records.some(
@@ -32,7 +32,7 @@ export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[
 /** The jobs of all strategies. */
 export function allJobs(surveys: readonly ClusterSnapshot[], jobs: readonly ListedJob[]): readonly JobRow[] {
   const rows = surveys.flatMap((survey) => rowsOf(survey, jobs));
-  // Strategies with the same store have the same records. The one that has the job's history is the job's own.
+  // Strategies with the same store return the same records. Keep one row per record, and prefer the strategy that has the job's history.
   const byRecord = new Map<unknown, JobRow>();
   for (const { row, id } of rows) {
     if (!byRecord.has(id) || row.activity.taken.length > 0) byRecord.set(id, row);
@@ -47,7 +47,8 @@ export function jobsOfLock(
   jobs: readonly ListedJob[],
 ): readonly JobRow[] {
   const remembered = jobOfLane(lane, survey.templates.get(lane.template ?? lane.key));
-  // Spaces stand between the keys of a job, but one key may have spaces too. A record has them as they were typed.
+  // A record has its job's keys as they were typed, joined by spaces. A single key may contain spaces too, so try the whole text and its
+  // parts.
   const takesLock = (key: string): boolean =>
     [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(lane.key);
   const own = jobs.filter(({ strategy, key }) => strategy === survey.strategy && takesLock(key));
@@ -75,7 +76,7 @@ function idOf({ strategy: _, ...job }: ListedJob): string {
   return JSON.stringify(job);
 }
 
-/** A template with parameters is known by its method. */
+/** Finds the template of a job. A template with placeholders doesn't equal the job's key, so it is found by the job's method. */
 function templateOf({ key, label }: ListedJob, templates: readonly Template[]): Template | undefined {
   return (
     templates.find(({ template }) => template === key) ??
@@ -109,9 +110,9 @@ function joined(
   const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
     (run) => run && holdOf(run, label, serverOf(run.server, survey, all)),
   );
-  // Without any bars the row has columns, which a single bar would replace.
+  // A job with too many runs is drawn as activity columns. Adding the record's run would replace those columns with a single bar.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
-  // A run without an outcome is not in the record.
+  // A finished run without an outcome is not in the record, and may be later than the record's last run.
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
     ...row,
@@ -130,7 +131,7 @@ function joined(
   };
 }
 
-/** Adds the recent runs that are missing, because their process has ended or can't be asked. */
+/** Adds recent runs from a job's record that no process has reported, because their process has ended or can't be queried. */
 export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefined)[]): readonly Hold[] {
   const isMissing = (run: Hold | undefined): run is Hold =>
     run !== undefined &&
@@ -139,7 +140,10 @@ export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefine
   return [...known, ...runs.filter(isMissing)].sort((one, other) => other.from - one.from);
 }
 
-/** The run of a server that died has no length. Only a running one ends at 0, even if its server's clock is ahead. */
+/**
+ * Converts a run in a job's record to a `Hold`. If the run's server has died, the run has no length. Only a run that is still going gets
+ * `to: 0`, even if the clock of a finished run's server is ahead.
+ */
 function holdOf(
   { startedAt, endedAt, outcome, error, server: { host } }: JobRun,
   label: string,
@@ -152,7 +156,7 @@ function holdOf(
   return { host, server, label, from: to + took, to, outcome, error: error && errorText(error) };
 }
 
-/** The host, and the process id too where the host may have had several processes. */
+/** The name of a run's server: the host, and also the process id if the host may have had several processes. */
 function serverOf(
   server: JobRun['server'],
   { answered, isAlone }: ClusterSnapshot,

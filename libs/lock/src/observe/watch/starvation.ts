@@ -5,21 +5,25 @@ import type { PooledStrategy } from '../../contracts/internal/strategy-capabilit
 import type { StarvationCounts } from './model/peer-protocol.js';
 import { MIN_CROWDED } from './model/trouble-ranking.js';
 
-/** Slow calls keep most connections of a process, so that calls of other keys wait or fail, or soon will. No queue of a key shows that. */
+/**
+ * Describes a process whose connection pool is mostly used up by slow locked calls. Calls for other keys then wait or fail, or soon will.
+ * The queue of a single key wouldn't show that.
+ */
 export interface Starvation {
   readonly counts: StarvationCounts;
-  /** The keys that those calls hold or wait for, one per connection. */
+  /** The keys that the slow calls hold or wait for, one key per connection. */
   readonly causes: ReadonlyMap<string, 'held' | 'awaited'>;
   /** The keys whose calls wait for a connection. */
   readonly victims: ReadonlySet<string>;
 }
 
+/** Detects whether slow locked calls are using up this process's connection pool. Undefined if they aren't. */
 export function starvationOf(calls: LockTracker, history: CallHistory, now: number): Starvation | undefined {
   const { causes, strategy } = slowCallsOf(calls, history, now);
   const connections = strategy?.connections ?? Infinity;
   if (causes.size <= connections / 2) return undefined;
   const victims = new Set<string>();
-  // The failures since the last grant count at any age, because the next call would fail, too.
+  // Failures since the last granted lock count however old they are, because the next call would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
   for (const { facts, history: own } of calls.waiting.before(now - MIN_CROWDED)) {
     const { key } = facts.event;
@@ -32,7 +36,7 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   return { counts: { holders: causes.size, calls: starved }, causes, victims };
 }
 
-/** The calls that keep a connection for long: holders, and calls that wait in the database for the holder of another process. */
+/** The calls that keep a connection for a long time: holders, and calls that wait inside the database for a holder in another process. */
 function slowCallsOf(
   calls: LockTracker,
   history: CallHistory,
@@ -54,7 +58,7 @@ function slowCallsOf(
     const { key } = facts.event;
     const pooled: PooledStrategy = facts.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
-    // When a waiter times out, the next one takes over its connection, and is young.
+    // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED || now - refusedAt < RECENT;
     if (!isSlow || causes.has(key) || counted.has(facts.call) || !pooled.waitsWithConnection(key)) return;

@@ -1,6 +1,7 @@
 /**
- * Notices stand in for the answers of processes that can't be asked. The text of one is a `KeysAnswer` about one key, as JSON, with only
- * what shows trouble. A key gets one when it has been held, awaited or refused for seconds, so a normal call costs nothing.
+ * Writes and reads notices. With some strategies, processes can't query each other. Each process then posts notices to the store, and those
+ * replace its responses. A notice's text is a `KeysAnswer` about one key, as JSON, with only what is needed to detect trouble. A key gets a
+ * notice only after it has been held, awaited or busy for seconds, so a normal call costs nothing.
  */
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
@@ -23,22 +24,25 @@ import {
   type WaiterReport,
 } from './model/peer-protocol.js';
 
-/** Less than the default `waitTime`, so that a call that has timed out counts. */
+/** A key gets a notice after this time. It is less than the default `waitTime`, so that a call which times out is reported. */
 const MIN_TROUBLE_MS = 4_000;
-/** How long a call that has ended stays in a notice. Short, because each post keeps a connection open, and with it a finished script. */
+/**
+ * How long a call stays in a notice after it has ended. This is short, because each post keeps a connection open, and so keeps a finished
+ * script alive.
+ */
 const MAX_ENDED_MS = 15_000;
-/** Maximum number of notices of a process for its holders, and again for its waiters. */
+/** The maximum number of notices that a process posts for its holders. It may post as many again for its waiters. */
 export const MAX_NOTICES = 50;
-/** Maximum number of waiters, and of past calls, that a notice names. */
+/** The maximum number of waiters, and of past calls, that one notice names. */
 const MAX_CALLS = 5;
 
-/** In place of the holder of a lock that calls wait for. It is young, or its process posts no notices. */
+/** The name shown for a holder that has no notice, although calls wait for its lock. The holder is new, or its process posts no notices. */
 export const UNREPORTED = 'a call that its process has not reported';
 
 /**
- * What this process has to post about its locks of one strategy.
+ * The notices that this process should post now about its locks of one strategy.
  *
- * @param isListed - whether readers get all held locks from the store
+ * @param isListed - whether the store lists all held locks to readers anyway
  */
 export function noticesOf(calls: LockTracker, strategy: string, isListed: boolean): readonly Notice[] {
   const history = calls.historyOf(strategy);
@@ -48,7 +52,7 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ facts }: TrackedLock): string => facts.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
-  // Leaders and their followers come last, because they hold and wait for ever, and would hide a stuck lock.
+  // Leaders and their followers come last, because they hold and wait forever, and could push a stuck lock over the limit.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
     [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);
@@ -57,7 +61,7 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
   );
   const waiters = lasting(calls.waiting);
   const wanted = [...new Set([...keysOf(waiters), ...refused.map(([key]) => key)])];
-  // The first keys of calls come first, so that one cart of hundreds hides no other holder.
+  // Report the first key of each call first, so that one call with hundreds of keys, such as a large cart, hides no other holder.
   const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
   const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < MAX_ENDED_MS);
   const keys = new Set([
@@ -92,9 +96,10 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
 }
 
 /**
- * The notices of other processes, each process with all its keys. Those of an unknown shape are skipped.
+ * Parses the notices of other processes, and merges them into one `KeysAnswer` per process. Notices in an unknown format are skipped.
  *
- * @param others - the reader's other strategies, which may use the same table, and list their own notices
+ * @param others - the reader's other strategies. They may use the same table, and their notices are skipped, because they list them
+ *   themselves.
  */
 export function postersOf(
   posted: readonly PostedNotice[],
@@ -113,7 +118,7 @@ export function postersOf(
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
 }
 
-/** What a process would have answered, as far as its notices tell. */
+/** Builds the response that a process would have given to a query, as far as its notices tell. */
 export function answerFrom({ keys, ...process }: KeysAnswer, question: Question): Summary | KeysAnswer {
   if (question.about === 'keys')
     return { ...process, keys: keys.filter(({ key }) => question.keys.includes(key)) };
@@ -135,7 +140,7 @@ export function answerFrom({ keys, ...process }: KeysAnswer, question: Question)
   };
 }
 
-/** One lock, for a reader that has only notices. Of several holders, the one with the highest token has come last. */
+/** The state of one lock, for a reader that has only notices. If several notices name a holder, the highest token is the latest holder. */
 export function stateFrom(posters: readonly KeysAnswer[], key: string): LockState {
   const reports = posters.flatMap(({ keys, pid, host }) => {
     const nameOf = ({ label }: Pick<WaiterReport, 'label'>): string =>

@@ -4,20 +4,20 @@ import type { Activity, Hold, Span } from '../../watch/model/dashboard.types.js'
 import { count, duration } from '../../watch/model/formatting.js';
 
 /*
- * Parts of both the overview and a single lock: headings, the time axis with holds and waits, and the people right of it.
- * The left edge of the axis is up to fifteen minutes ago, and its right edge is now. A time is a share of the width, so
- * drawings fit any width.
+ * The drawing parts that the overview and the page of a single lock share: headings, the time axis with its holds and waits, and the icons
+ * of people to the right of the axis. The left edge of the axis is up to fifteen minutes ago, and its right edge is now. Positions are
+ * percentages of the width, so the drawings fit any screen.
  */
 
 const STEP = 10_000;
 const STEPS = 90;
-/** Lengths of the axis whose thirds are round (milliseconds). */
+/** The possible lengths of the time axis, in milliseconds. Each divides into three round parts, for the labels. */
 const AXES = [60_000, 3 * 60_000, 6 * 60_000, STEP * STEPS];
 
-/** The length of the axis, which all drawings of one picture share. */
+/** The current length of the time axis in milliseconds, which all drawings on the page share. */
 let axis = STEP * STEPS;
 
-/** Takes the shortest axis that has room for this age, so that the first minute of a process fills the width. */
+/** Selects the shortest time axis that covers this age, so that a process's first minute fills the whole width. */
 export function fitAxis(age = Infinity): void {
   axis = AXES.find((length) => length >= age) ?? STEP * STEPS;
 }
@@ -38,14 +38,14 @@ export function more(amount: number): TemplateResult | typeof nothing {
   return html`<div class="row head"><span class="name">and ${amount.toLocaleString('en')} more</span></div>`;
 }
 
-/** Stands wherever a key may be missing, although it was used a moment ago. */
+/** A hint that is shown wherever a key may be missing from the history, although the key was used a moment ago. */
 export const HISTORY_LIMIT = html`<p class="second history-limit">
   A key can be missing from the history although it was just used. A server remembers only its last
   ${MAX_REMEMBERED_CALLS} calls of each key template, for up to 15 minutes, and only
   <code>redisLock()</code> shows the history of other running servers.
 </p>`;
 
-/** Behind all rows: the thirds of the axis, and now. */
+/** The vertical grid lines behind all rows: one at each third of the axis, and one for now. */
 export const AXIS_LINES = html`<div class="row lines" aria-hidden="true"><i class="time"></i></div>`;
 
 export function axisLabels(): TemplateResult {
@@ -72,14 +72,14 @@ export function legend(hasElsewhere: boolean): TemplateResult {
   </ul>`;
 }
 
-/** Fills the bar of a holder that itself waits for another lock. */
+/** The hatch pattern for the bar of a holder that is itself waiting for another lock. */
 export const HATCHING = html`<svg class="spoken" aria-hidden="true">
   <pattern id="hatched" width="4.5" height="12" patternUnits="userSpaceOnUse" patternTransform="skewX(-28)">
     <rect class="wait" width="2" height="12"></rect>
   </pattern>
 </svg>`;
 
-/** An outline for each run of a job on another server, whose length is unknown. */
+/** Draws a hollow mark for each run of a job on another server. The length of such a run is unknown. */
 export function outlines(ages: readonly number[]): readonly unknown[] {
   return ages
     .filter((age) => age <= axis)
@@ -89,12 +89,12 @@ export function outlines(ages: readonly number[]): readonly unknown[] {
     );
 }
 
-/** A drawing on the axis. */
+/** Wraps a drawing in the cell of a row that spans the time axis. */
 export function time(drawing: unknown, height = 32): TemplateResult {
   return html`<span class="time"><svg height=${height} aria-hidden="true">${drawing}</svg></span>`;
 }
 
-/** Where an age is on the axis, from 0 to 100. */
+/** The position of an age on the time axis, in percent from the left. */
 export function place(age: number): number {
   return round(100 - (Math.min(Math.max(age, 0), axis) / axis) * 100);
 }
@@ -109,23 +109,23 @@ interface BarOptions {
   readonly class: string;
 }
 
-/** The colour of a hold. The run of a job that went wrong stands out. */
+/** The CSS class of a hold's bar. A job's run that failed or was interrupted gets the warning colour. */
 export function classOf({ outcome = 'succeeded' }: Hold, usual: string): string {
   return outcome === 'succeeded' ? usual : 'stuck';
 }
 
-/** One stretch of time, always wide enough to be seen. */
+/** Draws a period of time as a bar. Even a very short period is drawn wide enough to be seen. */
 export function bar({ from, to }: Span, options: BarOptions): SVGTemplateResult | typeof nothing {
   if (to > axis) return nothing;
   const start = place(from);
   const width = Math.max(round(place(to) - start), 0.25);
-  // It grows to the left, so that what goes on still ends at the line of now.
+  // A bar that was widened grows to the left, so that a current hold still ends at the line for now.
   const left = Math.min(start, 100 - width);
   const fill = options.class === 'hatched' ? 'url(#hatched)' : nothing;
   return svg`<rect class="${options.class} ${width < 0.5 ? 'thin' : ''}" fill=${fill} x="${left}%" y=${options.top} width="${width}%" height=${options.height} rx=${options.height < 20 ? 2 : 3}></rect>`;
 }
 
-/** A wait of 0 is that of another server's call, whose length is unknown. */
+/** Formats a waiting time. A wait of 0 stands for another server's call, whose waiting time is unknown, so nothing is shown. */
 export function waitOf(waited = 0): string | typeof nothing {
   return waited === 0 ? nothing : duration(waited);
 }
@@ -156,20 +156,20 @@ export function marks(
 interface ActivityOptions {
   /** The height of the whole drawing. */
   readonly height: number;
-  /** Where the lane's line is: holders stand on it, waiters hang below. */
+  /** The y position of the row's baseline. Holds are drawn above the baseline, and waiters below it. */
   readonly line: number;
-  /** Pixels that the holders, and the waiters, may take at most. */
+  /** The maximum heights in pixels of the columns above and below the baseline. */
   readonly above: number;
   readonly below: number;
   readonly class: string;
 }
 
-/** Locks taken, above the line, and calls that waited, below it. */
+/** Draws a row's activity as columns: the locks taken above the baseline, and the waiting calls below it. */
 export function activity({ taken, waited }: Activity, options: ActivityOptions): SVGTemplateResult {
   const { height, line, above, below } = options;
   const most = Math.max(...taken, 1);
   const holds = taken.map((value) => (value === 0 ? 0 : -Math.max((value / most) * above, 1.5)));
-  // Every row has the same scale, so that one waiter never looks like a crowd.
+  // Waiters have the same scale in every row, so that a single waiter never looks like a crowd.
   const queues = waited.map((value) => (value === 0 ? 0 : Math.min(1 + value * 0.6, below)));
   return svg`<svg width="100%" height=${height} viewBox="${STEPS - axis / STEP} 0 ${axis / STEP} ${height}" preserveAspectRatio="none">
     <path class=${options.class} d=${columns(holds, line)}></path>
@@ -189,7 +189,7 @@ function columns(heights: readonly number[], line: number): string {
   return drawn.join('');
 }
 
-/** A row for each server, with a line from each hold to the next. */
+/** Draws a curve from each hold to the next, across the rows of the servers, to show how the lock passes between them. */
 export function handOffs(
   holds: readonly Hold[],
   servers: readonly string[],
@@ -209,15 +209,15 @@ export function handOffs(
   </svg>`;
 }
 
-/** More people than these are drawn smaller, in two rows, with their number. */
+/** More waiters than this are drawn as smaller icons in two rows, with their number beside them. */
 const MAX_LARGE = 4;
 const MAX_SMALL = 32;
 
-/** A head and shoulders, 11 by 15. */
+/** The SVG path of a person's head and shoulders, 11 by 15 pixels. */
 const FIGURE =
   'M5.5 0a3.25 3.25 0 1 1 0 6.5a3.25 3.25 0 1 1 0-6.5zM0 15v-2.2c0-3 2.2-5 5.5-5s5.5 2 5.5 5v2.2z';
 
-/** Draws the waiters as a queue to the right of now, or one holder. */
+/** Draws waiters as a queue of people to the right of the time axis. With another `className`, it draws a holder. */
 export function peopleOf(waiting: number, className = 'wait'): TemplateResult | typeof nothing {
   if (waiting === 0) return nothing;
   if (waiting > MAX_LARGE) return crowdOf(waiting);

@@ -1,8 +1,8 @@
 /**
- * Draws the page, and keeps the keyboard's focus in it. A browser drops the focus when its element is removed or moved, and the
- * next Tab or `j` would start from the top.
+ * Redraws the page, and restores the keyboard focus afterwards. A browser drops the focus when the focused element is removed or moved, and
+ * the next Tab or `j` would then start from the top.
  *
- * @param left - the address of a lock that the visitor has just left. Its link gets the focus back.
+ * @param left - the URL of the lock whose page the visitor has just left. The link to that lock gets the focus.
  */
 export function keepingFocus(draw: () => void, left?: string): void {
   const before = document.activeElement;
@@ -11,6 +11,6 @@ export function keepingFocus(draw: () => void, left?: string): void {
   const address = left ?? before?.getAttribute('href');
   const links = [...document.querySelectorAll<HTMLElement>('.card a')];
   const link = links.find((each) => each.getAttribute('href') === address);
-  // An update that the visitor didn't ask for must not scroll.
+  // Scroll only after the visitor has navigated, and not on a periodic update.
   (link ?? document.querySelector('h1'))?.focus({ preventScroll: left === undefined });
 }

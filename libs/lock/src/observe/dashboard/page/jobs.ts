@@ -11,13 +11,13 @@ import {
 import { bar, classOf, fact, marks, outlines, time, usualActivity } from './drawing.js';
 
 /*
- * Jobs, in the overview and on the page of their lock: did the last run succeed, and if not, which one did?
+ * Renders jobs, in the overview and on the page of their lock: whether the last run succeeded, and if not, which run last did.
  *
  * Each run is a bar, red if it failed, and a gap means that the job didn't run. Times are in the browser's time zone. Except with
  * `redisLock()`, a hollow bar is a run that another server took. The row names that server only if the job has a record.
  */
 
-/** A record has a run within this time, unless the run's process writes none. */
+/** A run appears in the job's record within this time, unless the run's process writes no records. */
 const MAX_RECORD_DELAY_MS = 10_000;
 
 export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResult {
@@ -27,7 +27,7 @@ export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResu
   </h2>`;
 }
 
-/** @param name - the link to its page */
+/** @param name - the link to the job's page */
 export function jobRow(job: JobRow, name: TemplateResult, now: number): TemplateResult {
   const { runs, elsewhere = [], failures = [], schedule } = job;
   const drawing =
@@ -60,7 +60,7 @@ function linesOf(job: JobRow, now: number): readonly unknown[] {
       last === undefined ? 'no run yet' : `last run ${outcomeOf(last)} ${whenAndWhere(last, now)}`;
     return [html`<b class="stuck-text">overdue</b> by ${duration(-(record?.dueIn ?? 0))}`, before];
   }
-  // Only trouble gets more lines, because the row would grow and shrink with each run.
+  // Only a job in trouble gets more than one line. Otherwise the row would grow and shrink with each run.
   if (failedRun === undefined) return [lastRunOf(job, now)];
   const success =
     job.lastSuccess === undefined ? 'no success known' : `last success ${whenAndWhere(job.lastSuccess, now)}`;
@@ -71,7 +71,7 @@ function linesOf(job: JobRow, now: number): readonly unknown[] {
   return [[lastRunOf(job, now), error], ...lines.filter(Boolean)];
 }
 
-/** Where to find the message of its error. That never leaves its server, because it can hold users' data. */
+/** Says where to find the error message of a failed run. The message itself never leaves its server, because it can contain users' data. */
 function messageOf({ failedRun }: JobRow, now: number): string | undefined {
   if (failedRun === undefined || (failedRun.outcome !== 'failed' && failedRun.error === undefined))
     return undefined;
@@ -79,13 +79,13 @@ function messageOf({ failedRun }: JobRow, now: number): string | undefined {
   return `in the log of ${server}, around ${logTime(to, now)}`;
 }
 
-/** The run that has begun since the failed one. */
+/** Describes the run that has started since the failed run, if it is still going. */
 function nextRunOf({ last, failedRun }: JobRow): string | undefined {
   if (failedRun === undefined || last === undefined || outcomeOf(last) !== 'running') return undefined;
   return `on ${last.server ?? last.host}, for ${duration(last.from)}`;
 }
 
-/** The first line of a job's page. Undefined where the state of its lock says more. */
+/** The headline of a job's page. Undefined if the state of the job's lock is more informative. */
 export function jobHeadline(
   jobs: readonly JobRow[],
   { key, trouble, holders }: LockLane,
@@ -106,14 +106,14 @@ function calmStateOf(job: JobRow): string | undefined {
   return last === undefined ? record && 'has not run yet' : last.outcome;
 }
 
-/** What the row of a job says, for the page of its lock. */
+/** Renders the information of a job's row as a list, for the page of the job's lock. */
 export function jobFacts(job: JobRow, now: number): TemplateResult {
   return html`<dl aria-label="Job">
     ${fact('Last run', lastRunOf(job, now))} ${factsOf(job, now).map(([name, value]) => fact(name, value))}
   </dl>`;
 }
 
-/** The same for a message to a colleague. */
+/** The same information as {@link jobDetails}, as lines of plain text for the button "Copy as text". */
 export function jobText(job: JobRow, now: number): readonly string[] {
   return [['Last run', lastRunWords(job, now).join(' ').trim()], ...factsOf(job, now)].map((each) =>
     each.join(': '),
@@ -137,7 +137,7 @@ function factsOf(job: JobRow, now: number): readonly (readonly [name: string, va
   );
 }
 
-/** When this server skipped the job, if that is all it knows of the last run. */
+/** When this server skipped the job because another server ran it. Undefined if more than that is known about the last run. */
 function skippedAt({ last, elsewhere = [], record }: JobRow): number | undefined {
   const skipped = elsewhere.at(-1);
   if (record === undefined)

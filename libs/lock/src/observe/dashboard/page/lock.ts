@@ -40,13 +40,14 @@ import { jobFacts, jobHeadline, jobText } from './jobs.js';
 import type { Actions, PageState } from './state.js';
 
 /*
- * One lock, opened: is its holder slow, or dead? Do other keys of the template have the same problem?
+ * Renders the page of a single lock. The page tells whether the holder is slow or dead, and whether other keys of the template have the
+ * same problem.
  */
 
-/** Height of a row. */
+/** The height of a row in pixels. */
 const PITCH = 28;
 
-/** The job speaks for its lock, unless the lock itself is the news. */
+/** The headline of a lock's page. If a job takes the lock, the headline is about the job, unless the lock itself is stuck or lost. */
 export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockPicture): Headline {
   const state: Headline =
     mayBeHeld === true && lane.trouble === undefined
@@ -68,11 +69,12 @@ export function lockIntroduction(
 ): TemplateResult {
   const { lane, jobs = [], store } = picture;
   const [holder] = lane.holders;
-  // The server doesn't learn of a release if the released call's process is dead, or can't be asked.
+  // After a release, the server may still report the old holder, if that call's process is dead or can't be queried. So once the visitor
+  // has released, offer the button again only for another holder that is stuck.
   const mayRelease =
     picture.mayRelease &&
     (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
-  // Without an answer of the store, the page can't know whether a call holds the lock.
+  // Without a response from the store, the page can't know whether a call holds the lock, so it says nothing about a holder.
   if (holder === undefined && (!store.isAvailable || picture.mayBeHeld === true))
     return html`${headline}${jobs.map((job) => jobFacts(job, now))}`;
   return html`
@@ -97,7 +99,7 @@ function unreportedSentence(holder: ListedHolder | undefined): TemplateResult {
   </p>`;
 }
 
-/** For a stuck holder that has no button. */
+/** Tells the visitor how to release a stuck lock if the page has no release button. */
 function nextStep({ lane, releasedBy }: LockPicture): TemplateResult | typeof nothing {
   if (releasedBy === undefined) return nothing;
   const step =
@@ -113,7 +115,10 @@ function holderSentence({ trouble, holders, holds, usualHold }: LockLane): Templ
   const { host, name = host } = process;
   const others =
     holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
-  /** Whether the card has a row for the holder, which says more about its process. Phones have no room for that. */
+  /**
+   * If the card has a row for the holder, that row shows the process's health, and the sentence is needed only on phones, which lack the
+   * room.
+   */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
   return html`${trouble === 'lost' ? 'Now ' : nothing}<b>${callerOf(holder)}</b>${name === '' ? nothing : html` on <b>${name}</b>`}${since}.${others}${usually}
@@ -145,7 +150,7 @@ function facts(holder: ListedHolder, { copy }: Actions, now: number): TemplateRe
   </dl>`;
 }
 
-/** Whether it is a job with nothing to draw on the axis. */
+/** Whether the lock belongs to a job, and has nothing to draw on the time axis. */
 export function isIdleJob({ jobs = [], lane, siblings }: LockPicture): boolean {
   const { holders, waiters, holds, activity: steps } = lane;
   const hasHolds = holds.some(({ to }) => place(to) > 0) || steps.taken.some((taken) => taken > 0);
@@ -193,7 +198,7 @@ function ownPart(key: string, template = ''): string {
   return key.startsWith(fixed) && key.length > fixed.length ? key.slice(fixed.length) : key;
 }
 
-/** A row for each server, with its holds and its holders of now. */
+/** Draws a row for each server, with the server's past holds and current holders. */
 function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
   const names = holds.map(({ host, server = host }) => server);
   const servers = [...new Set([...names, ...holders.map(({ process }) => serverOf(process))])].sort();
@@ -221,12 +226,12 @@ function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
   </div>`;
 }
 
-/** A long name loses its start, because servers differ at the end. */
+/** A long server name is cut off at its start, because the names of servers usually differ at the end. */
 function serverName(server: string): TemplateResult {
   return html`<span class="server" title=${server}><bdi>${server}</bdi></span>`;
 }
 
-/** A holder of now. Each renewal of its lease is an upstroke. */
+/** Describes a current holder and the health of its process. Each upstroke of the sawtooth icon stands for a renewal of the lease. */
 function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
   const age = html`<b class=${isHolderStuck({ trouble }) ? 'stuck-text' : ''}
     >${held === undefined ? 'held' : duration(held)}</b
@@ -276,7 +281,7 @@ function queueRow(waiter: ListedWaiter, place: number): TemplateResult {
   </div>`;
 }
 
-/** Asks before a release, because the holder may still be running. */
+/** The dialog that asks for confirmation before a release, because the holder may still be running. */
 export function releaseDialog(
   { lock, isReleasing }: PageState,
   { keep, release }: Actions,
@@ -309,7 +314,7 @@ export function releaseDialog(
   </dialog>`;
 }
 
-/** The lock as a message to a colleague. */
+/** The lock's state as plain text, for the button "Copy as text". */
 export function lockText(picture: LockPicture, now: number): string {
   const { lane, jobs = [], queue, moreQueued } = picture;
   const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;

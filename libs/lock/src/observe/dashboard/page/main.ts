@@ -14,30 +14,30 @@ import {
 import { viewOf } from './view.js';
 
 /*
- * The live page in the browser. It asks the server every two seconds, and draws itself anew from the answer:
+ * The entry point of the dashboard in the browser. It polls the server every two seconds, and redraws the page from the response:
  *
- *     main.ts             asks, and reacts to keys and clicks
+ *     main.ts             polls, and reacts to keys and clicks
  *       state.ts          what the page shows, and what a visitor can do
  *       focus.ts          keeps the keyboard's focus when the page is drawn
  *       view.ts           the whole page, drawn from its state
  *         overview.ts     all locks
  *         lock.ts         one lock
  *           jobs.ts       the last run of a job
- *           drawing.ts    the time axis, and the people
+ *           drawing.ts    the time axis, and the icons of holders and waiters
  *
- * Its words are in ../../watch/words.ts.
+ * The texts that the dashboard shares with the CLI are in `formatting.ts`.
  */
 
-/** Pause between an answer and the next question (milliseconds). */
+/** The pause between a response and the next request. */
 const INTERVAL = 2_000;
-/** Pause after a question that the server did not answer (milliseconds). */
+/** The pause after a request to which the server did not respond. */
 const RETRY_PAUSE = 500;
-/** Pause after each letter of a search, because each question goes to all servers (milliseconds). */
+/** The pause after each keystroke in the search field, because each request makes the server query all other servers. */
 const TYPING_PAUSE = 250;
 const TIMEOUT = 8_000;
-/** How long the result of an action is shown (milliseconds). */
+/** How long the result of an action is shown. */
 const NOTICE_TIME = 10_000;
-/** The statuses for an address that is wrong, or too long. */
+/** The HTTP statuses for a URL that is invalid or too long. */
 const REFUSALS: readonly number[] = [400, 414, 431];
 
 let state: PageState = {
@@ -47,10 +47,10 @@ let state: PageState = {
   isPaused: false,
   isReleasing: false,
 };
-/** The question that is open, if any. */
+/** Aborts the request that is in progress, if there is one. */
 let question: AbortController | undefined;
 let timer = 0;
-/** The search from which the open lock was reached. */
+/** The search from which the visitor has opened the current lock. Escape returns to that search. */
 let lastSearch = state.route.search;
 
 function update(change: Partial<PageState>): void {
@@ -60,7 +60,7 @@ function update(change: Partial<PageState>): void {
   if (now > (state.noticeUntil ?? 0)) state = { ...state, notice: undefined };
   const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
-  // The title would go on saying that nothing is stuck, while the page asks no more.
+  // A hidden or paused page doesn't poll, so its title must not go on saying that nothing is stuck.
   document.title = document.hidden || state.isPaused ? 'Locks (paused)' : title;
   showIcon(mood);
   keepingFocus(() => render(body, document.body), left);
@@ -68,7 +68,7 @@ function update(change: Partial<PageState>): void {
   if (dialog !== null && !dialog.open) dialog.showModal();
 }
 
-/** The icon of the tab: a holder, the line of now and a waiter. The holder is red when a lock is stuck. */
+/** Sets the tab's icon, which looks like the logo. The holder's bar turns red when a lock is stuck. */
 function showIcon(mood: string): void {
   let icon = document.querySelector<HTMLLinkElement>('link[rel=icon]');
   if (icon === null) {
@@ -83,9 +83,9 @@ function showIcon(mood: string): void {
 }
 
 /**
- * Asks for what the address wants, unless the page is hidden or paused.
+ * Requests the data for the current route, and schedules the next poll. Does nothing while the page is hidden or paused.
  *
- * @param onAnswer - runs when the answer is drawn, unless a later question has replaced this one
+ * @param onResponse - runs when the response has been rendered, unless a later request has replaced this one
  */
 async function ask(onAnswer?: () => void): Promise<void> {
   clearTimeout(timer);
@@ -97,7 +97,7 @@ async function ask(onAnswer?: () => void): Promise<void> {
   if (mine.signal.aborted || isStill()) return;
   update({ ...change, hasNavigated: false });
   onAnswer?.();
-  // After each 401 the browser would ask for the password again, and a wrong address stays wrong.
+  // Stop polling. After each 401 the browser would ask for the password again, and an invalid URL stays invalid.
   if (state.fault === 'signed out' || state.fault === 'refused') return;
   timer = window.setTimeout(() => void ask(), state.fault === undefined ? INTERVAL : RETRY_PAUSE);
 }
@@ -119,7 +119,7 @@ async function answerTo(
         redirect: 'manual',
       },
     );
-    // A proxy redirects to its login page.
+    // A redirect means that an authenticating proxy is sending the visitor to its login page.
     const isRedirected = response.type === 'opaqueredirect';
     if (isRedirected || response.status === 401 || response.status === 403) return { fault: 'signed out' };
     if (response.status === 404 && lock !== undefined)
@@ -135,7 +135,7 @@ async function answerTo(
 }
 
 function withOverview(overview: Overview): Partial<PageState> {
-  // While the store does not answer, the last whole picture stays.
+  // While the store does not respond, keep showing the last complete overview.
   if (!overview.store.isAvailable && state.overview !== undefined) {
     return { overview: { ...state.overview, store: overview.store }, fault: undefined };
   }
@@ -151,13 +151,13 @@ function withLock(lock: LockPicture): Partial<PageState> {
   return { lock, fault: undefined, lockAt: Date.now() };
 }
 
-/** A proxy or an exception filter may answer in any form. */
+/** Reads the reason from an error response. A proxy or an exception filter may have sent a body in any format. */
 async function reasonOf(response: Response): Promise<string> {
   const body = (await response.json().catch(() => null)) as { readonly message?: unknown } | null;
   return typeof body?.message === 'string' ? body.message : `The server answers with ${response.status}.`;
 }
 
-/** Relative to this script, so the page works below any prefix. */
+/** Resolves a URL relative to this script, so that the page works below any prefix. */
 function addressOf(relative: string): URL {
   return new URL(relative, import.meta.url);
 }
@@ -168,7 +168,7 @@ const actions: Actions = {
     void ask();
   },
   search: (text) => {
-    // Replaces the address, because otherwise each letter would be a step in the browser's history.
+    // Replace the URL, because otherwise each keystroke would add an entry to the browser's history.
     history.replaceState(null, '', text === '' ? '#' : searchAddress(text));
     follow(TYPING_PAUSE);
   },
@@ -204,7 +204,7 @@ async function release(): Promise<void> {
   const { key, strategy, holders } = state.lock.lane;
   const [holder] = holders;
   if (holder === undefined) return;
-  // Takes the button away, because a second click could release the next holder. A paused picture would hide the result.
+  // Hide the button, because a second click could release the next holder. Also resume a paused page, so that the result is visible.
   update({ notice: 'Releasing …', isReleasing: false, isPaused: false, releasedToken: holder.token });
   let isGone = false;
   let notice = 'The server did not answer. Check whether the lock was released.';
@@ -226,13 +226,17 @@ async function release(): Promise<void> {
         ? `Released the lock of ${callText(holder)}.`
         : (OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`);
   } catch {
-    // The notice says so already.
+    // The default `notice` already says that the server did not respond.
   }
   update(isGone ? { notice } : { notice, releasedToken: undefined });
   void ask();
 }
 
-/** @param delay - milliseconds until the server is asked */
+/**
+ * Switches the page to the route in the URL's hash.
+ *
+ * @param delay - milliseconds until the new data is requested
+ */
 function follow(delay = 0): void {
   const route = readRoute(location.hash);
   if (route.lock === undefined) lastSearch = route.search;
@@ -255,7 +259,7 @@ function follow(delay = 0): void {
 function press(event: KeyboardEvent): void {
   const { key, target } = event;
   if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof Element)) return;
-  // An open dialog gets the keys. `isReleasing` would still be true for a moment after it closed.
+  // While a dialog is open, it handles the keys. Check the DOM, because `isReleasing` stays true for a moment after the dialog has closed.
   if (document.querySelector('dialog[open]') !== null) return;
   const search = document.querySelector<HTMLInputElement>('input[type=search]');
   if (key === 'Escape') {
@@ -264,11 +268,11 @@ function press(event: KeyboardEvent): void {
     return;
   }
   if (key === 'Enter' && target === search && !event.isComposing && state.route.search.trim() !== '') {
-    // The rows on the page may be the matches of an earlier text.
+    // The rows on the page may still be the matches of an earlier search text, so reload them before opening the first one.
     update({ isPaused: false, places: undefined });
     void ask(openFirstMatch);
   }
-  // In the search field a key is text, and on a button the space bar presses it.
+  // Ignore shortcuts in the search field, where keys are text, and ignore the space bar on a link or button, where it is a press.
   if (target === search || (key === ' ' && target.matches('a, button'))) return;
   if (key === '/') search?.focus();
   else if (key === 'j') walk(1);
@@ -285,7 +289,7 @@ function openFirstMatch(): void {
   link?.click();
 }
 
-/** Moves the focus to the next lock, or the one before. */
+/** Moves the focus to the next lock (`step` 1) or the previous lock (`step` -1). */
 function walk(step: number): void {
   const locks = [...document.querySelectorAll<HTMLAnchorElement>('.card a')];
   const place = locks.findIndex((lock) => lock === document.activeElement);
@@ -298,7 +302,7 @@ document.addEventListener('visibilitychange', () => {
   update({});
   void ask();
 });
-// Updates the clock, and the age of an old picture.
+// Redraw every second, to update the clock and the age of outdated data.
 setInterval(() => {
   if (!document.hidden) update({});
 }, 1_000);

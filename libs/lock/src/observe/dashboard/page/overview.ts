@@ -36,11 +36,12 @@ import { jobRow, jobsHeading } from './jobs.js';
 import { idOf, lockAddress, searchAddress } from './state.js';
 
 /*
- * All locks. "As usual" has one row per template of the healthy locks. "Held now" lists the healthy locks that are held.
- * With `typeormLock()` and `quorumLock()`, they appear after a second. With `redisLock()` and in memory, they appear after 30 seconds.
+ * Renders the overview of all locks. The section "As usual" has one row for each template of the healthy locks. The section "Held now"
+ * lists the healthy locks that are held. With `typeormLock()` and `quorumLock()`, a lock appears there after a second. With `redisLock()`
+ * and in memory, it appears after 30 seconds.
  */
 
-/** The table of all locks: those in trouble, those as usual, and the jobs. */
+/** The table of all locks: the locks in trouble, the healthy locks, and the jobs. */
 export function overviewCard(overview: Overview, lanes: readonly LockLane[], now: number): TemplateResult {
   const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0, heldOver } = overview;
   const { held = [], moreHeld = 0 } = found === undefined ? overview : {};
@@ -69,7 +70,7 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
   </section>`;
 }
 
-/** Holders of one lock that are shown in the overview. */
+/** The maximum number of holders that the overview shows for one lock. */
 const MAX_HOLDERS = 5;
 
 function axis(turnsAway: boolean): TemplateResult {
@@ -79,7 +80,7 @@ function axis(turnsAway: boolean): TemplateResult {
   </div>`;
 }
 
-/** The worst lock, with a row for each holder and each method that waits. */
+/** Renders the worst lock in expanded form, with a row for each holder and for each method that waits. */
 function openedLane(lane: LockLane): TemplateResult {
   const { key, strategy, holders, holds, waiters, trouble, usualHold } = lane;
   const [{ trace } = {}] = holders;
@@ -122,7 +123,7 @@ function openedLane(lane: LockLane): TemplateResult {
   </section>`;
 }
 
-/** The call that has lost the lock, above the one that holds it now. */
+/** The row of the call that has lost the lock. It is shown above the row of the current holder. */
 function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof nothing {
   if (lostBy === undefined) return nothing;
   const loss = isReleased === true ? 'released' : 'lost it';
@@ -176,7 +177,7 @@ function groupRow({
   </div>`;
 }
 
-/** Any other lock, in one row: holders above its line, waiters below. */
+/** Renders a lock in a single row, with its holds above the baseline and its waiters below. */
 function laneRow(lane: LockLane): TemplateResult {
   const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway } = lane;
   const isCrowded = (trouble === 'crowded' && lane.rate > 0) || holds.length === 0;
@@ -205,7 +206,7 @@ function laneRow(lane: LockLane): TemplateResult {
   </div>`;
 }
 
-/** All keys of one template together. */
+/** Renders one row that sums up all keys of a template. */
 function templateRow(row: TemplateRow): TemplateResult {
   const { waiting, wait, held, turnedAway, leader } = row;
   const drawing =
@@ -224,12 +225,12 @@ function templateRow(row: TemplateRow): TemplateResult {
 
 type Named = Pick<TemplateRow, 'strategy' | 'template'>;
 
-/** Unique, because two strategies can have the same template. */
+/** A unique id for a row. It includes the strategy, because two strategies can have the same template. */
 function nameOf({ strategy, template }: Named): string {
   return `${strategy} ${template}`;
 }
 
-/** A link to the locks of a template. Its fixed part stands out. */
+/** A link to the locks of a template. The part before the first placeholder is emphasized. */
 function templateName({ strategy, template }: Named): TemplateResult {
   const start = template.indexOf('<');
   if (start === -1) return html`<a href=${lockAddress(template, strategy)}>${template}</a>`;
@@ -239,7 +240,7 @@ function templateName({ strategy, template }: Named): TemplateResult {
   >`;
 }
 
-/** A job with `oncePerTick` has a key, whatever that looks like. */
+/** The link for a job's row. A job with `oncePerTick` has a real key and no template, even if that key contains a `<`. */
 function jobName(job: JobRow): TemplateResult {
   const { template: key, strategy, schedule } = job;
   return schedule === undefined

@@ -1,36 +1,37 @@
+/** The state of the dashboard's page in the browser, the actions of a visitor, and the routes in the URL's hash. */
 import type { LockLane, LockPicture, Overview } from '../../watch/model/dashboard.types.js';
 
-/** What the part of the address behind its # asks for. */
+/** The route, which is parsed from the hash of the page's URL. */
 export interface Route {
-  /** One lock, opened. */
+  /** Set if the page shows a single lock. */
   readonly lock?: { readonly key: string; readonly strategy: string };
   readonly search: string;
 }
 
-/** What the page shows. Everything on it is drawn from this. */
+/** Everything that the page shows is rendered from this state. */
 export interface PageState {
   readonly route: Route;
   readonly overview?: Overview;
-  /** Locks in trouble, or those that were found, in the order in which they are shown. */
+  /** The locks in trouble, or the locks that match the search, in the order in which they are shown. */
   readonly lanes: readonly LockLane[];
-  /** One lock; 'gone' when it is free and the history has no call for it. */
+  /** The details of the opened lock. It is 'gone' if the lock is free and the history has no call for it. */
   readonly lock?: LockPicture | 'gone';
-  /** When each of the two pictures came, by the browser's clock. */
+  /** When `overview` and `lock` were received, by the browser's clock. */
   readonly overviewAt?: number;
   readonly lockAt?: number;
-  /** Whether the visitor has opened or left a lock since the last answer. */
+  /** Whether the visitor has opened or left a lock's page since the last response. */
   readonly hasNavigated?: boolean;
-  /** Now, by the same clock. */
+  /** The current time, by the browser's clock. */
   readonly now: number;
   readonly isPaused: boolean;
-  /** Why there is no newer picture. */
+  /** Why the page can't get newer data. */
   readonly fault?: 'no answer' | 'signed out' | 'refused';
-  /** 'refused': what the server finds wrong with the address. */
+  /** If `fault` is 'refused': the server's reason for rejecting the request. */
   readonly refusal?: string;
   readonly places?: Places;
   /** The result of the visitor's last action. */
   readonly notice?: string;
-  /** When that goes, by the browser's clock. */
+  /** When `notice` disappears, by the browser's clock. */
   readonly noticeUntil?: number;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;
@@ -48,7 +49,7 @@ export interface Actions {
   readonly release: () => void;
 }
 
-/** When the picture on the page came. 0 while there is none. */
+/** When the data that the page currently shows was received. 0 while there is no data. */
 export function timeOfPicture({ route, overviewAt = 0, lockAt = 0 }: PageState): number {
   return route.lock === undefined ? overviewAt : lockAt;
 }
@@ -60,7 +61,7 @@ export function readRoute(hash: string): Route {
   return key === null ? { search } : { search, lock: { key, strategy: wanted.get('strategy') ?? 'default' } };
 }
 
-/** Unique, because two strategies can have the same key. */
+/** A unique id for a lock's row. It includes the strategy, because two strategies can have the same key. */
 export function idOf({ strategy, key }: LockLane): string {
   return `${strategy} ${key}`;
 }
@@ -75,7 +76,7 @@ export function searchAddress(search: string): string {
   return `#${new URLSearchParams({ find: search }).toString()}`;
 }
 
-/** For how long rows keep their places, so that none moves away under the pointer (milliseconds). */
+/** For how long rows keep their order, so that a row doesn't move away while the visitor is about to click it. */
 const MIN_REST = 5_000;
 
 export interface Places {
@@ -83,7 +84,7 @@ export interface Places {
   readonly since: number;
 }
 
-/** The rows in an order that stays for five seconds at least. Meanwhile new rows come last. */
+/** Returns the rows in an order that changes at most every five seconds. Until the next change, new rows are added at the end. */
 export function keepPlaces<Row>(
   rows: readonly Row[],
   keyOf: (row: Row) => string,

@@ -1,3 +1,4 @@
+/** Renders the dashboard's whole page: the header, the headline and the footer, around either the overview or a single lock. */
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { LockLane, Overview, StoreState } from '../../watch/model/dashboard.types.js';
 import {
@@ -22,17 +23,17 @@ export interface PageView {
   readonly body: unknown;
 }
 
-/** What the header, the headline and the footer surround: all locks, or one. */
+/** The part of the page between the header and the footer: either the overview of all locks, or a single lock. */
 interface Content {
   readonly name?: string;
   readonly store?: StoreState;
-  /** The headline of the last picture, even if that is an old one. */
+  /** The headline for the last data that the server has sent, even if that data is outdated. */
   readonly headline: Headline;
   readonly draw: (headline: TemplateResult) => unknown;
   readonly footer?: unknown;
 }
 
-/** An older picture is marked as old. The page asks every two seconds, and gives up on an answer only after eight. */
+/** Older data is marked as outdated. The page polls every two seconds, but a request times out only after eight. */
 const MAX_PICTURE_AGE_MS = 5_000;
 
 const LOOKING: Content = {
@@ -125,12 +126,12 @@ function lockContent(state: PageState, actions: Actions): Content {
   };
 }
 
-/** The store may tell of a holder that is older than every process that answered. */
+/** The age that the time axis must cover. The store may report a holder that is older than the history of every process that responded. */
 function oldestOf(age: number | undefined, lanes: readonly LockLane[]): number {
   return Math.max(age ?? Infinity, ...lanes.flatMap(({ holders }) => holders.map(({ held = 0 }) => held)));
 }
 
-/** Only the templates and jobs that a search has found. The headline still speaks of all. */
+/** Keeps only the templates and jobs that match the search. The headline is still built from the whole overview. */
 function matching(overview: Overview): Overview {
   const { templates, jobs, foundRows } = overview;
   if (foundRows === undefined) return overview;
@@ -138,7 +139,7 @@ function matching(overview: Overview): Overview {
   return { ...overview, templates: templates.filter(matches), jobs: jobs.filter(matches) };
 }
 
-/** The headline when no new picture can be had. */
+/** The headline that says why the page can't get new data. Undefined if there is no such problem. */
 function faultOf(state: PageState, store: StoreState | undefined): Headline | undefined {
   const { fault, refusal = '' } = state;
   if (fault === 'refused') return { mood: 'waiting', answer: "This address can't be shown.", rest: refusal };
@@ -149,11 +150,11 @@ function faultOf(state: PageState, store: StoreState | undefined): Headline | un
   return { mood: 'waiting', answer: `${silent} does not answer.`, rest: ageText(state) };
 }
 
-/** The headline while a newer picture is due. Trouble stays, with its age, but an old all-clear doesn't. */
+/** The headline while new data is overdue. Old trouble is still shown, with its age, but an old all-clear is withdrawn. */
 function outdatedOf(state: PageState, { mood, answer }: Headline): Headline | undefined {
   const { hasNavigated = false, isPaused, isReleasing, now } = state;
   const drawnAt = timeOfPicture(state);
-  // The clock of a paused page shows the time of its picture.
+  // A paused page is outdated on purpose, and its clock shows the time of its data.
   if (drawnAt === 0 || isPaused || isReleasing) return undefined;
   if (!hasNavigated && now - drawnAt <= MAX_PICTURE_AGE_MS) return undefined;
   const rest = ageText(state);
@@ -167,7 +168,7 @@ function ageText(state: PageState): string {
 }
 
 function headlineView({ mood, answer, rest }: Headline): TemplateResult {
-  // A screen reader reads out changes of the answer, not of the figures after it.
+  // Only `answer` is a live region, so that a screen reader doesn't announce each change of the numbers after it.
   return html`<h1 class=${mood} tabindex="-1"><span aria-live="polite">${answer}</span> ${rest}</h1>`;
 }
 
@@ -193,7 +194,7 @@ function clockButton(state: PageState, { pause }: Actions, isOld: boolean): Temp
   </button>`;
 }
 
-/** A holder, the line of now, and a waiter. */
+/** The logo, which shows a holder's bar, the vertical line for "now", and a waiter. */
 function logo(mood: Headline['mood']): TemplateResult {
   return html`<svg width="23" height="18" aria-hidden="true">
     <rect class=${mood === 'stuck' ? 'stuck' : 'hold'} y="5" width="11" height="8" rx="2"></rect>
@@ -202,7 +203,7 @@ function logo(mood: Headline['mood']): TemplateResult {
   </svg>`;
 }
 
-/** How the store is, and what is missing. */
+/** The footer's text about the state of the store, and about any locks that are missing. */
 function sources({ store, limitation }: Pick<Overview, 'store' | 'limitation'>): TemplateResult {
   const { name, isAvailable, latency, failures, failingFor = 0 } = store;
   const state = isAvailable

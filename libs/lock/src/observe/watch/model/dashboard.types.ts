@@ -1,62 +1,62 @@
 /*
- * What the server sends to the live page. Times are ages: milliseconds before the answer, so that no two clocks are
- * compared. 0 is now. 900_000 is fifteen minutes ago, where the history ends.
+ * The JSON that the server sends to the dashboard. All times are ages, in milliseconds before the response, so that the clocks of two
+ * machines are never compared. 0 is now, and 900_000 is fifteen minutes ago, where the history ends.
  */
 
 import type { JobOutcome, JobStatus } from '../../../contracts/job-record.js';
 import type { ListedLock, ListedWaiter } from '../../../contracts/lock-list.js';
 
-/** A stretch of time, from its older to its newer end. A hold that goes on ends at 0. */
+/** A period of time, given as the ages of its start and its end. A hold that still goes on has `to: 0`. */
 export interface Span {
   readonly from: number;
   readonly to: number;
 }
 
-/** The overview. */
+/** The data of the dashboard's main page, which shows all locks and jobs. */
 export interface Overview {
-  /** The name of the application, or of all that share the store. */
+  /** The name of the application, or of all applications that share the store. */
   readonly name: string;
   /** How far the history goes back. */
   readonly age?: number;
   readonly store: StoreState;
-  /** Processes that answered. */
+  /** How many processes have responded. */
   readonly processes: number;
-  /** Which locks are missing, and why: a sentence for the page's foot. */
+  /** A sentence for the page's footer that says which locks are missing, and why. */
   readonly limitation?: string;
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
-  /** The least that a strategy shows of other servers. Absent if all can ask each other. */
+  /** The most limited coverage among the strategies. Absent if, with every strategy, all servers can query each other. */
   readonly coverage?: Coverage;
-  /** The name of a store that doesn't answer. */
+  /** The name of a store that doesn't respond. */
   readonly outage?: string;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
   /** The longest wait of all waiters. */
   readonly longestWait: number;
-  /** The worst first, at most 20. */
+  /** The locks that are in trouble, the worst first, and at most 20. */
   readonly troubled: readonly LockLane[];
-  /** How many more are in trouble. */
+  /** How many more locks are in trouble. */
   readonly moreTroubled: number;
-  /** Other locks that are held now, at most 20. Where processes can ask each other, only the oldest of the long holds. */
+  /** Other locks that are held now, at most 20. If processes can query each other, the list has only the oldest of the long holds. */
   readonly held?: readonly LockLane[];
   readonly moreHeld?: number;
-  /** Present if `held` has only locks that are held for longer than this. */
+  /** If present, `held` lists only locks that have been held for longer than this. */
   readonly heldOver?: number;
   /** A row for each key template, in alphabetical order. */
   readonly templates: readonly TemplateRow[];
   readonly moreTemplates: number;
   readonly jobs: readonly JobRow[];
-  /** Locks that match the search, at most 20; absent without one. */
+  /** The locks that match the search, at most 20. Absent without a search. */
   readonly found?: readonly LockLane[];
   readonly moreFound?: number;
-  /** The `template` of each of `templates` and `jobs` that matches the search. */
+  /** The `template` of each row in `templates` and `jobs` that matches the search. */
   readonly foundRows?: readonly string[];
 }
 
 /**
- * What a server knows of other servers that it can't ask.
- * - `slow locks`: those that are held or awaited for seconds, but no short wait and no history.
- * - `this server`: only the locks that its own calls use.
+ * What a server knows about other servers if its strategy can't query them.
+ * - `slow locks`: it sees their locks that are held or awaited for seconds, but no short waits and no history.
+ * - `this server`: it sees only the locks that its own calls use.
  */
 export type Coverage = 'slow locks' | 'this server';
 
@@ -64,30 +64,30 @@ export interface StoreState {
   /** "Redis", "PostgreSQL", "memory". */
   readonly name: string;
   readonly isAvailable: boolean;
-  /** Milliseconds that it took to answer. */
+  /** How many milliseconds the store took to respond. */
   readonly latency?: number;
-  /** Calls that failed since it was last seen to answer, and the age of the first such failure. */
+  /** How many calls have failed since the store last responded. `failingFor` is the age of the first of those failures. */
   readonly failures: number;
   readonly failingFor?: number;
 }
 
-/** One lock, with what it did in the last 15 minutes. */
+/** One lock with its activity of the last 15 minutes, which the dashboard draws as a row (a "lane") on its timeline. */
 export interface LockLane extends Omit<ListedLock, 'waiters'> {
-  /** Waiters by method, the longest wait first. */
+  /** The waiters grouped by method, the longest wait first. */
   readonly waiters: readonly WaiterGroup[];
-  /** Earlier holds, the oldest first, and those of now. Empty when there are too many for a picture: see `activity`. */
+  /** The past and current holds, the oldest first. Empty if there are too many to draw, and the dashboard then draws `activity`. */
   readonly holds: readonly Hold[];
   readonly activity: Activity;
-  /** Whether only the store tells of its holder, where processes can't ask each other. */
+  /** Whether only the store knows the holder, and no process has reported it. That happens only if processes can't query each other. */
   readonly isUnreported?: boolean;
-  /** Calls that were busy, or skipped. */
+  /** How many calls found the lock busy, and failed or were skipped. */
   readonly turnedAway: number;
 }
 
 export interface WaiterGroup {
   readonly label?: string;
   readonly count: number;
-  /** For how long each of them has waited, the longest first, at most 32. */
+  /** For how long each call of the group has waited, the longest first, at most 32. */
   readonly waits: readonly number[];
   /** When calls of this method were turned away, at most 32. */
   readonly turnedAway: readonly number[];
@@ -96,36 +96,36 @@ export interface WaiterGroup {
 
 export interface Hold extends Span {
   readonly host: string;
-  /** The name of its process, where the host may have others: `vm (4711)`. */
+  /** The name of the holder's process, if its host may run several processes: `vm (4711)`. */
   readonly server?: string;
   readonly label: string;
-  /** Of the run of a job. Absent while it runs, and where its process tells none. */
+  /** How a job's run has ended. Absent while the job runs, and if its process reports no outcome. */
   readonly outcome?: Exclude<JobOutcome, 'running'>;
-  /** The class and code of what the run threw, where its process tells them. */
+  /** The class and code of the error that a job's run threw, if its process reports them. */
   readonly error?: string;
 }
 
 /** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
 export interface Activity {
-  /** Locks taken. */
+  /** How many locks were taken in each step. */
   readonly taken: readonly number[];
-  /** Calls that waited at one time: on average, rounded up. */
+  /** How many calls were waiting at the same time in each step, on average and rounded up. */
   readonly waited: readonly number[];
 }
 
-/** All locks of one template that are as usual. */
+/** One row of the overview that sums up all untroubled locks of a key template. */
 export interface TemplateRow {
   readonly strategy: string;
   readonly template: string;
   readonly limit?: number;
-  /** With a limit: how many hold it, where the template has one key. */
+  /** How many calls hold the template's locks. The dashboard shows this beside `limit`, which fits a template that has a single key. */
   readonly holding: number;
   readonly waiting: number;
   readonly rate: number;
   readonly activity: Activity;
-  /** The 99th percentiles. */
+  /** The 99th percentile of the waiting times. */
   readonly wait: number;
-  /** Undefined until a hold has ended. */
+  /** The 99th percentile of the holding times, or for how long the leader has led. Undefined until a hold has ended. */
   readonly held?: number;
   readonly turnedAway: number;
   /** The server that leads. */
@@ -135,27 +135,27 @@ export interface TemplateRow {
 /** A job: `@ExclusiveJob`, or a method that skips when it is busy. */
 export interface JobRow {
   readonly strategy: string;
-  /** With `oncePerTick`, its key. */
+  /** The job's key template. For a job with `oncePerTick`, this is the key itself. */
   readonly template: string;
-  /** With `oncePerTick`: its method, and its schedule for people. */
+  /** Only for a job with `oncePerTick`: the job's method, and its schedule as readable text. */
   readonly label?: string;
   readonly schedule?: string;
-  /** Empty when there are too many for a picture: see `activity`. */
+  /** Empty if there are too many runs to draw, and the dashboard then draws `activity`. */
   readonly runs: readonly Hold[];
-  /** Where processes can't ask each other: when this one skipped it because another one had it, the oldest first. */
+  /** When this process skipped the job because another process ran it, the oldest first. Only set if processes can't query each other. */
   readonly elsewhere?: readonly number[];
   readonly activity: Activity;
-  /** The last run of its record, or else since the processes started; absent when there was none. */
+  /** The last run in the job's record. Without a record, the last run that a running process remembers. Absent if there was none. */
   readonly last?: Hold;
   readonly lastSuccess?: Hold;
   /** When runs failed or were interrupted. */
   readonly failures?: readonly number[];
   readonly trouble?: JobTrouble;
-  /** The run that has failed or was interrupted, if that is its trouble. `last` may be a later one that still runs. */
+  /** The run that has failed or was interrupted, if that is the job's `trouble`. `last` may be a later run that still goes on. */
   readonly failedRun?: Hold;
-  /** Present if the store has a record of it. */
+  /** Present if the store has a record of the job. */
   readonly record?: {
-    /** Milliseconds until its next tick. Negative while that waits for its run, and absent if there is none. */
+    /** Milliseconds until the job's next tick. Negative if that tick is due but has not run yet, and absent if there is no next tick. */
     readonly dueIn?: number;
     readonly isStopped: boolean;
   };
@@ -163,7 +163,7 @@ export interface JobRow {
 
 export type JobTrouble = Exclude<JobStatus, 'fine'>;
 
-/** One lock, opened. */
+/** The data of the dashboard's page for a single lock. */
 export interface LockPicture {
   readonly name: string;
   readonly age?: number;
@@ -171,32 +171,32 @@ export interface LockPicture {
   readonly limitation?: string;
   readonly coverage?: Coverage;
   readonly lane: LockLane;
-  /** Whether another server may hold it, although `lane` has no holder, because the store can't be asked. */
+  /** True if `lane` has no holder, but the store can't be queried, so that another server may still hold the lock. */
   readonly mayBeHeld?: boolean;
   /** The jobs that take this lock. */
   readonly jobs?: readonly JobRow[];
-  /** In the order of the queue, at most 100. */
+  /** The waiters in the order of the queue, at most 100. */
   readonly queue: readonly ListedWaiter[];
   readonly moreQueued: number;
-  /** Other keys of the template. */
+  /** Other keys of the same template, for comparison. */
   readonly siblings: readonly Sibling[];
-  /** Whether this page may release it. */
+  /** Whether the dashboard may release the lock. */
   readonly mayRelease: boolean;
-  /** What else can release its holder. */
+  /** How else the lock can be released: with the CLI, or only with `LockService.forceRelease()`. */
   readonly releasedBy?: 'command' | 'forceRelease';
 }
 
 export interface Sibling {
   readonly key: string;
   readonly holds: readonly Hold[];
-  /** The longest of them. */
+  /** The duration of the longest of `holds`. */
   readonly usualHold: number;
 }
 
 /**
- * How a release from the page ended.
- * - `changed`: another call holds the lock by now, and keeps it.
- * - `unknown`: the store names a holder without a token, as when its process has not reported it yet.
- * - `unavailable`: the store did not answer, so the lock may have been released or not.
+ * The result of releasing a lock from the dashboard.
+ * - `changed`: another call has got the lock meanwhile, and keeps it.
+ * - `unknown`: the store names a holder without a token, for example because the holder's process has not reported it yet.
+ * - `unavailable`: the store did not respond, so the lock may or may not have been released.
  */
 export type ReleaseOutcome = 'released' | 'changed' | 'unknown' | 'free' | 'unavailable';

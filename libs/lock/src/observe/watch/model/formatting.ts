@@ -7,9 +7,7 @@ import {
 import type { LockHolder } from '../../../contracts/lock-strategy.js';
 import type { Coverage, JobRow, JobTrouble, LockLane, Overview } from './dashboard.types.js';
 
-/*
- * What people read about locks, on the live page and in the terminal.
- */
+/* Formats durations, times and headlines about locks. The dashboard and the CLI both use this file, so that they say the same thing. */
 
 const SECOND = 1_000;
 const MINUTE = 60 * SECOND;
@@ -49,7 +47,7 @@ export function clock(time: number): string {
   return [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(':');
 }
 
-/** A time to look up in a log, which may have another time zone: "03:14:07 GMT+9", and from yesterday on with its day. */
+/** A time that the user will look up in a log, which may have another time zone: "03:14:07 GMT+9". An earlier day also gets its date. */
 export function logTime(age: number, now: number): string {
   const date = new Date(now - age);
   const isToday = date.toDateString() === new Date(now).toDateString();
@@ -57,7 +55,7 @@ export function logTime(age: number, now: number): string {
   return isToday ? time : `${date.toLocaleDateString('en', { day: 'numeric', month: 'short' })}, ${time}`;
 }
 
-/** When a job last ended: "4 min ago" within the hour, then "at 02:00", and from yesterday on with its day. */
+/** When a job last ended: "4 min ago" within the last hour, and otherwise "at 02:00". An earlier day also gets its date. */
 export function lastTime(age: number, now: number): string {
   if (age < HOUR) return ago(age);
   return timeOfDay(-age, now);
@@ -73,7 +71,7 @@ export function nextTime(dueIn: number, now: number): string {
 }
 
 function timeOfDay(fromNow: number, now: number): string {
-  // The browser's clock may be a little behind the server's, and 02:00 must not read 01:59.
+  // Add five seconds, because the browser's clock may be a little behind the server's, and 02:00 must not be shown as 01:59.
   const date = new Date(now + fromNow + 5 * SECOND);
   const time = `at ${twoDigits(date.getHours())}:${twoDigits(date.getMinutes())}`;
   if (date.toDateString() === new Date(now).toDateString()) return time;
@@ -95,15 +93,15 @@ export function count(amount: number, one: string, several = `${one}s`): string 
   return `${amount.toLocaleString('en')} ${amount === 1 ? one : several}`;
 }
 
-/** Undefined if there are none. */
+/** Joins sentences with spaces, and skips the missing ones. Undefined if none is left. */
 export function sentences(all: readonly (string | undefined)[]): string | undefined {
   return all.filter(Boolean).join(' ') || undefined;
 }
 
-/** Said instead of "Nothing is stuck." when that can't be known. */
+/** The headline in place of "Nothing is stuck." if a stuck lock may have been missed. */
 export const UNCHECKED = 'Not all locks were checked.';
 
-/** The first line: the answer, and what follows from it. */
+/** The first line of the dashboard or of the CLI's output. `answer` says whether something is wrong, and `rest` gives the consequences. */
 export interface Headline {
   readonly mood: 'stuck' | 'waiting' | 'calm';
   readonly answer: string;
@@ -119,12 +117,12 @@ const STATES: Readonly<Record<LockTrouble, string>> = {
   lost: 'was lost',
 };
 
-/** Whether its only trouble is that it was released by force. */
+/** Whether a lock's only trouble is that it was released by force. */
 export function wasReleased({ trouble, isReleased }: Pick<Lock, 'trouble' | 'isReleased'>): boolean {
   return trouble === 'lost' && isReleased === true;
 }
 
-/** One lock: "catalog is stuck behind import:northwind". */
+/** The headline for one lock, such as "catalog is stuck behind import:northwind". */
 export function stateOf(lock: Lock): Headline {
   const { key, trouble, behind = '', holders } = lock;
   if (wasReleased(lock)) return { mood: 'waiting', answer: `${key} was released`, rest: '' };
@@ -136,7 +134,9 @@ export function stateOf(lock: Lock): Headline {
   };
 }
 
-/** The first of the locks and what it costs. Undefined when nothing is wrong with it. */
+/**
+ * The headline for the first of the locks, which is the worst, and for the calls that it hinders. Undefined if that lock has no trouble.
+ */
 export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
@@ -169,7 +169,7 @@ export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
 }
 
-/** The slow calls that keep the connections of a process, if a call of this lock is among them. */
+/** The headline for a process whose connection pool is used up by slow calls. Undefined unless a call of this lock is among those calls. */
 export function starvationText(
   lock: Lock,
   locks: readonly Lock[] = [lock],
@@ -197,7 +197,7 @@ export function starvationText(
   return { answer, rest: `${who} for ${keys.slice(0, MAX_NAMED_KEYS).join(', ')}${more}. ${victims}` };
 }
 
-/** What has become of the call that lost a lock. Empty if there is none. */
+/** Says what has become of the call that lost a lock. Empty if no call has lost the lock. */
 export function lossText({ lostBy }: Pick<Lock, 'lostBy'>): string {
   if (lostBy === undefined) return '';
   return lostBy.isRunning
@@ -234,12 +234,12 @@ const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
   overdue: 'is overdue',
 };
 
-/** One job: "settle failed". Undefined when nothing is wrong with it. */
+/** The headline for one job, such as "settle failed". Undefined if the job has no trouble. */
 export function stateOfJob({ template, trouble }: JobRow): Headline | undefined {
   return trouble && { mood: 'stuck', answer: `${template} ${JOB_STATES[trouble]}`, rest: '' };
 }
 
-/** The first job in trouble, and since when it has not succeeded. */
+/** The headline for the first job that is in trouble, with its last success or the number of other troubled jobs. */
 function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
   const [first, ...others] = jobs.filter(({ trouble }) => trouble !== undefined);
   const state = first && stateOfJob(first);
@@ -250,17 +250,17 @@ function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
   return { ...state, answer: `${state.answer}.`, rest };
 }
 
-/** Whether a lock has worse trouble than a queue. */
+/** Whether a lock is stuck or lost, which is worse than crowded. */
 export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble !== undefined && trouble !== 'crowded';
 }
 
-/** Whether the present holder is the cause of a lock's trouble. After a loss, it is only the next one. */
+/** Whether the current holder causes the lock's trouble. If the lock was lost, the current holder is only the innocent successor. */
 export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble === 'stuck' || trouble === 'stuck behind';
 }
 
-/** Calls that fail without a lock to blame. */
+/** The headline for calls that fail because the store is unavailable, and not because of a particular lock. */
 function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined {
   const calls = `${count(recentFailures, 'call')} failed with LOCK_UNAVAILABLE in the last minute.`;
   if (outage !== undefined)
@@ -268,7 +268,7 @@ function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined
   return recentFailures === 0 ? undefined : { mood: 'stuck', answer: calls, rest: 'Their errors say why.' };
 }
 
-/** The worst lock, failure or job, or that nothing is wrong. */
+/** The overview's headline. It names the worst lock, outage or job, or says that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled } = overview;
   // A monthly job stays in trouble for weeks, so it must not hide a lock that is stuck or was lost.
@@ -278,7 +278,7 @@ export function headlineOf(overview: Locks): Headline {
   return other ?? troubleOf(troubled) ?? allClearOf(overview);
 }
 
-/** The headline without trouble. It claims no more than the server could see. */
+/** The headline if no trouble was found. It claims no more than this server was able to check. */
 function allClearOf(overview: Locks): Headline {
   if (overview.isPartial === true)
     return { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' };
@@ -298,23 +298,23 @@ function waitsText(overview: Locks): string {
       ? 'The connected servers have not used a lock yet.'
       : 'This server has not used a lock yet.';
   if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
-  // `longestWait` lacks the calls of servers that can't be asked.
+  // `longestWait` doesn't include the calls of servers that can't be queried, but the held locks count them.
   const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
   if (calls === 0) return `No call waits${scopeText(coverage)}.`;
   return `${waitingText(calls, coverage !== undefined)}.`;
 }
 
-/** " on this server", where the short waits of other servers are unknown. */
+/** Returns " on this server" if the short waits of other servers are unknown, and otherwise nothing. */
 export function scopeText(coverage: Coverage | undefined): string {
   return coverage === undefined ? '' : ' on this server';
 }
 
-/** Whether there is nothing to show. */
+/** Whether the overview has no locks or jobs to show. */
 export function isUnused({ troubled, held = [], templates, jobs, found }: Locks): boolean {
   return found === undefined && troubled.length + held.length + templates.length + jobs.length === 0;
 }
 
-/** The method of a holder or waiter. Only its process knows it. */
+/** The method of a holder or waiter. Only the call's own process knows the method, so without its report this names the process id. */
 export function callerOf({ label, method = label, process }: Caller): string {
   if (method !== undefined) return method;
   return process === undefined || hasAnswered(process) ? 'unknown method' : `process ${process.pid}`;
@@ -346,7 +346,7 @@ export function onHost({ host, name = host }: ListedProcess): string {
   return name === '' ? '' : ` on ${name}`;
 }
 
-/** A process by itself. One that only the store names may share its host with any other. */
+/** The name of a process. If only the store knows the process, its host may run others too, so the name includes the process id. */
 export function serverOf(process: ListedProcess): string {
   return process.name ?? (hasAnswered(process) ? process.host : withPid(process));
 }

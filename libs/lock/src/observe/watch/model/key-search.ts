@@ -1,6 +1,6 @@
 /**
- * Finds keys by what a user types. That is a value as the application got it, often pasted with spaces, whereas the store has the
- * key in one spelling, or with `normalize: false` with its values escaped.
+ * Matches keys against the text that a user types into a search. The user types a value as the application received it, often pasted with
+ * spaces around it. The store has the key in its normalized spelling, or, with `normalize: false`, with its values escaped.
  */
 import { escapeSegment, isOverlong, unescapeSegment } from '../../../contracts/keys/lock-key.js';
 import { storedForms, storedKey } from '../../../contracts/keys/stored-key.js';
@@ -9,7 +9,7 @@ import { withPid } from './formatting.js';
 
 export type Searched = { readonly key: string } & Partial<Pick<WaiterReport, 'label' | 'method' | 'trace'>>;
 
-/** Returns a test of whether a call has the text in its key, method or trace id, or runs on a server of that name. */
+/** Returns a function that tests whether a call has the search text in its key, method or trace id, or runs on a server of that name. */
 export function callMatcher(search: string, process: Answer): (call: Searched) => boolean {
   const text = search.toLowerCase();
   const has = (value = ''): boolean => value.toLowerCase().includes(text);
@@ -19,7 +19,7 @@ export function callMatcher(search: string, process: Answer): (call: Searched) =
     isServer || hasKey(key) || has(label) || has(method) || has(trace);
 }
 
-/** Returns a test of whether a key has the text in any spelling. */
+/** Returns a function that tests whether a key contains the search text, in any spelling. */
 export function keyMatcher(search: string): (key: string) => boolean {
   const text = search.trim();
   // No key is that long.
@@ -28,7 +28,7 @@ export function keyMatcher(search: string): (key: string) => boolean {
   const stored = storedKey(text)
     .toLowerCase()
     .replace(/[^\w]/g, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, '0')}`);
-  // `042` is the number 42, and no part of 142.
+  // A number that was normalized must match as a whole: a search for `042` finds the key with 42, but not the key with 142.
   const respelled = new RegExp(`(?!(?<=\\d)\\d)${stored}(?!(?<=\\d)\\d)`);
   return (key) =>
     key.toLowerCase().includes(typed) ||
@@ -45,7 +45,10 @@ export function typedKeys(text: string): readonly string[] {
   return [...new Set([text, text.trim()].flatMap(storedForms))].filter((key) => key !== '');
 }
 
-/** Also those that a call would tell from the text: with its name in lower case, or with all after the name as one escaped value. */
+/**
+ * Like {@link typedKeys}, plus two guesses at what the user meant: the text in lower case, and the text with everything after the first
+ * colon escaped as one value.
+ */
 export function likelyKeys(text: string): readonly string[] {
   const [name = '', ...values] = text.trim().split(':');
   const guesses =

@@ -1,3 +1,7 @@
+/**
+ * Builds the view of one lock for the dashboard and the CLI. Each process reports its own holders and waiters, and the store reports the
+ * order of the queue and any holders whose process has died. This file merges those reports.
+ */
 import { LEADER, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
@@ -5,44 +9,49 @@ import type { Hold, LockLane, Sibling, WaiterGroup } from './dashboard.types.js'
 import type { KeyReport, AgedCall, Steps, TemplateSummary } from './peer-protocol.js';
 import { serverOf } from './formatting.js';
 
-/** One lock, as all processes and the store report it. */
+/**
+ * One lock, as all processes and the store report it. The fields beyond `LockRow` stay on the server, which needs them to detect trouble.
+ */
 export interface LockView extends LockLane {
-  /** The holds that have ended, also if they are too many for a picture. */
+  /** All reported holds that have ended. Unlike `holds`, this list is filled even if there are too many to draw. */
   readonly past: readonly Hold[];
-  /** In the order of the queue. */
+  /** The waiting calls, in the order of the queue. */
   readonly queue: readonly ListedWaiter[];
-  /** The locks that its holders wait for. One that a holder waited for in vain counts until a later holder has finished. */
+  /**
+   * The keys that this lock's holders wait for. If a holder's wait has timed out, that key stays listed until a later holder has finished.
+   */
   readonly waitsFor?: readonly string[];
-  /** How long ago a call waited for it in vain, and the locks that such calls held. */
+  /** For each call whose wait for this lock has timed out: how long ago that was, and which other locks the call held. */
   readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
-  /** For how long all calls of this process have been refused. Only where other processes can't be asked. */
+  /** For how long every call of this process has found the lock busy. Set only with a strategy whose processes can't query each other. */
   readonly refusedFor?: number;
   /** See {@link Template.normalHold}. */
   readonly normalHold?: number;
-  /** Whether its calls wait for a connection, and not for a holder. */
+  /** Whether the calls for this lock are waiting for a database connection, and not for a holder. */
   readonly isStarved?: boolean;
-  /** Whether its holder is a leader. */
+  /** Whether a leader holds the lock. */
   readonly isLed?: boolean;
-  /** Whether it was lost lately, or its holder goes on without it. */
+  /** Whether a holder has recently lost the lock, or is still running after losing it. */
   readonly isLost: boolean;
-  /** Whether it has only enough to be ranked and counted. */
+  /** Whether the view was built from brief reports, which have only enough data to rank and count the lock. */
   readonly isBrief?: boolean;
   readonly siblings: readonly Sibling[];
 }
 
-/** One key template, with the calls of all processes. */
+/** The statistics of one key template, such as `stock:<id>`, added up over all processes. */
 export interface Template extends Omit<TemplateSummary, 'waits' | 'holds' | 'lastSuccess'> {
   readonly strategy: string;
   readonly runs: readonly Hold[];
   readonly lastSuccess?: Hold;
   /** The server of the leader. */
   readonly leader?: string;
-  /** The 99th percentiles of its waits and holds, in milliseconds. */
+  /** The 99th percentiles of the template's waiting and holding times, in milliseconds. */
   readonly usualWait?: number;
   readonly usualHold?: number;
   /**
-   * `usualHold` without the longest hold. Of fewer than a hundred holds, the percentile is the longest, so one slow call would hide
-   * the next hang. A job keeps its longest run, because it has few.
+   * The holding time against which a hold is judged as stuck: `usualHold`, but without the single longest hold. With fewer than a hundred
+   * holds, the 99th percentile is the longest hold, so one slow call would hide the next hang. For a job the longest run is kept, because a
+   * job has few runs.
    */
   readonly normalHold?: number;
 }
@@ -50,33 +59,33 @@ export interface Template extends Omit<TemplateSummary, 'waits' | 'holds' | 'las
 interface LaneParts {
   readonly key: string;
   readonly strategy: string;
-  /** The processes that answered, by their names in the store. */
+  /** The processes that have responded, by their names in the store. */
   readonly processes: ReadonlyMap<string, ListedProcess>;
-  /** Their reports about this key. */
+  /** The reports of those processes about this key. */
   readonly reports: ReadonlyMap<string, KeyReport>;
-  /** What the store reports. Undefined when it does not answer. */
+  /** What the store reports about the key. Undefined if the store has not responded. */
   readonly seen?: LockState;
-  /** Whether all processes were asked, not only this one. */
+  /** Whether all processes were queried, and not only this one. */
   readonly hasPeers: boolean;
-  /** Whether the store knows each holder by its token. */
+  /** Whether the store can list its locks, and so knows the token of each holder. */
   readonly lists?: boolean;
   readonly templates: ReadonlyMap<string, Template>;
 }
 
-/** The time that a rate covers. On average, half of the newest of its four steps has passed. */
+/** The time over which a rate is averaged: the last four steps, of which the newest is on average half over. */
 const RATE_WINDOW_MS = 3.5 * STEP;
-/** A shorter wait is a chance meeting of two calls, and no queue. */
+/** A shorter wait only means that two calls happened to overlap, and doesn't count as a queue. */
 const MIN_QUEUE_MS = 100;
-/** A queue stands still when a hold lasts twice as long as those before it, but within these limits. */
+/** A queue counts as stalled when the current hold lasts twice as long as the earlier ones. That threshold is kept within these limits. */
 const MIN_STANDSTILL_MS = 1_000;
 const MAX_STANDSTILL_MS = 10_000;
 const MAX_WAITS = 32;
-/** A picture can not show more holds than these apart. */
+/** The dashboard's timeline can't draw more holds than this as separate bars. */
 export const MAX_HOLDS = 200;
-/** Stands for every process if the store has no names for them. */
+/** The placeholder for a process that the store has no name for. */
 const UNNAMED: ListedProcess = { host: '', pid: 0, answers: true };
 
-/** Merges the reports of processes with that of the store, which knows the order of the queue and holders that are dead. */
+/** Merges the processes' reports about one key with the store's report, which has the order of the queue and the holders that have died. */
 export function laneOf(given: LaneParts): LockView {
   const parts = withoutEndedWaits(given);
   const { key, strategy, processes, templates } = parts;
@@ -130,12 +139,14 @@ export function laneOf(given: LaneParts): LockView {
   };
 }
 
-/** Whether no process has reported this holder. Its process may have waiters that nobody else knows of. */
+/** Whether only the store knows this holder, and no process has reported it. The holder's process may then have unknown waiters, too. */
 function isOnlyInStore({ process, label }: ListedHolder): boolean {
   return process.isAsked === false || (process === UNNAMED && label !== HELD_AT_LEAST);
 }
 
-/** Of the processes whose connections this lock keeps, the one with the most calls that got none. */
+/**
+ * A lock's slow calls may use up the connection pools of several processes. Returns the report in which the most calls got no connection.
+ */
 function starvesOf({ processes, reports }: LaneParts): LockView['starves'] {
   const all = [...reports].flatMap(([name, { starves, waiterStarves }]) => [
     ...(starves === undefined ? [] : [starves]),
@@ -144,7 +155,9 @@ function starvesOf({ processes, reports }: LaneParts): LockView['starves'] {
   return all.sort((one, other) => other.calls - one.calls).at(0);
 }
 
-/** Sorted, because processes answer in any order. */
+/**
+ * The keys that this lock's holders wait for. The result is sorted, so that it doesn't depend on the order in which the processes respond.
+ */
 function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readonly string[] {
   const lastBegan = Math.min(...past.map(({ from }) => from));
   const keys = reports.flatMap(({ awaited = [], holders }) => [
@@ -154,7 +167,7 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
   return [...new Set(keys)].sort();
 }
 
-/** Where the process of a leader can't be asked, only its followers show it. */
+/** Whether a leader holds the lock. If the holder's process can't be queried, waiting candidates for the leadership are the only sign. */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
   return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER);
@@ -164,7 +177,7 @@ function isLost({ lost, holders }: KeyReport): boolean {
   return lost !== undefined || holders.some((holder) => holder.isLost);
 }
 
-/** A call that still runs without the lock, or else the one that has ended last. */
+/** The call that has lost the lock. A call that still runs without the lock is preferred, and otherwise the call that ended last. */
 function lostByOf({ processes, reports }: LaneParts): LockView['lostBy'] {
   const calls = [...reports].flatMap(([name, { holders, lost }]) => {
     const process = processes.get(name) ?? UNNAMED;
@@ -185,7 +198,10 @@ function lostByOf({ processes, reports }: LaneParts): LockView['lostBy'] {
   return calls.map(({ age: _, ...call }) => call)[0];
 }
 
-/** A notice outlives its calls by a few seconds. If a store that lists its locks has neither a holder nor a reservation, they have ended. */
+/**
+ * Drops the waiters of outdated notices. A notice stays in the store for a few seconds after its calls have ended. If a store that lists
+ * its locks has neither a holder nor a waiter for the key, those calls must have ended.
+ */
 function withoutEndedWaits(parts: LaneParts): LaneParts {
   const { lists, seen } = parts;
   if (lists !== true || seen?.held !== false || seen.waiters.length > 0) return parts;
@@ -208,7 +224,7 @@ function holdersOf({
   );
   const told = [...reports].flatMap(([name, report]) =>
     report.holders
-      // The holder of a notice may have ended since.
+      // A notice is some seconds old, so its holder may have ended. Keep only the newest holder, and only if the store doesn't say "free".
       .filter(
         ({ isLost, token }) => !isLost && (!report.isNotice || (token === newest && seen?.held !== false)),
       )
@@ -228,7 +244,7 @@ function holdersOf({
       return { label: HELD_AT_LEAST, process: UNNAMED, remaining: facts.remaining };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
-    // Without a process the lock is only closed: by `holdAtLeast`, or for a grace period.
+    // A holder without a process is no call. The store merely keeps the lock closed, for `holdAtLeast` or for a grace period.
     const label = process === undefined ? name : undefined;
     return { ...facts, label, process: process ?? UNNAMED, held };
   });
@@ -249,9 +265,9 @@ function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly Li
   const entries = seen?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
-    // This process counts all of its calls, but names a hundred at most. The store names them last.
+    // `waiting` counts all calls of a process, but its report names at most a hundred. The store lists this process's calls last.
     const own = sum([...reports.values()].map(({ waiting }) => waiting));
-    // Notices can count more calls than the store, so its first waiter is also kept if that waiter's process has reported none.
+    // Notices can count more calls than the store lists. Still keep the store's first waiter if its process has reported no waiter.
     const first = processOf(entries.at(0) ?? '', false);
     const isMissing = first !== undefined && !here.some(({ process }) => isSameProcess(process, first));
     const others = entries.slice(0, Math.max(Number(isMissing), entries.length - own)).map((name) => {
@@ -265,7 +281,7 @@ function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly Li
     });
     return [...here, ...others];
   }
-  // `a call of process …`; with `bypass` one entry, `calls of process …`, stands for all calls of its process.
+  // The store lists a waiter as `a call of process …`. With `bypass`, one entry `calls of process …` stands for all calls of that process.
   const queue = entries.map((entry) => ({
     name: entry.slice(entry.indexOf('process ')),
     isOne: !entry.startsWith('calls'),
@@ -273,7 +289,7 @@ function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly Li
   const entriesOf = new Map<string, number>();
   for (const { name, isOne } of queue)
     entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
-  // Calls without an entry are served by the grant that their process has already.
+  // A call without an entry in the store will be served by the grant that its process already has, so it comes first.
   const granted = [...calls].flatMap(([name, waiting]) => {
     return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
   });
@@ -289,7 +305,7 @@ export function isSameProcess(one: ListedProcess, other: Pick<ListedProcess, 'ho
   return one.pid === other.pid && one.host === other.host;
 }
 
-/** A process that the store names, and that didn't answer or was not asked. */
+/** Parses the store's name for a process that has sent no report, because it didn't respond or wasn't queried. */
 function processOf(name: string, isAsked: boolean): ListedProcess | undefined {
   const [, pid, host] = /process (\d+) on (\S+)/.exec(name) ?? [];
   if (host === undefined) return undefined;
@@ -307,7 +323,7 @@ function groupsOf(
   const turnedAway = reports.flatMap((report) => report.turnedAway);
   const callers = queue.map(({ label, method = label, waited }) => ({ label: method, waited }));
   const labels = new Set([...callers, ...turnedAway].map(({ label }) => label));
-  // Each process names at most a hundred of its calls, so each of these may stand for several.
+  // Each process names at most a hundred of its calls, so each named call may stand for several.
   const share = queue.length === 0 ? 0 : waiting / queue.length;
   const turnedAwayShare = turnedAway.length === 0 ? 0 : turnedAwayCount / turnedAway.length;
   return [...labels]
@@ -355,7 +371,7 @@ function stepsOf(past: readonly AgedCall[]): Steps {
 export function sumOfSteps(all: readonly Steps[]): Steps {
   const total = (which: keyof Steps): number[] => {
     const totals = new Array<number>(STEPS).fill(0);
-    // In loops, because a list per step was a quarter of the work for an open page.
+    // Plain loops are used for speed. Building a list for each step took a quarter of the CPU time that an open dashboard costs.
     for (const steps of all) steps[which].forEach((value, step) => increase(totals, step, value));
     return totals;
   };
@@ -372,8 +388,8 @@ export function rateOf({ taken }: Steps): number {
 }
 
 /**
- * Locks per second while the oldest waiter has waited, because an average would count the idle time before a burst.
- * It is 0 while the queue stands still. Undefined without a queue, or if the history has dropped all holds of that time.
+ * The locks per second during the wait of the oldest waiter. The usual average would include the idle time before a burst, and be too low.
+ * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the history has dropped all holds of that time.
  */
 function queueRateOf(
   past: readonly Hold[],
@@ -383,7 +399,7 @@ function queueRateOf(
 ): number | undefined {
   if (longestWait < MIN_QUEUE_MS) return undefined;
   const served = past.filter(({ to }) => to <= Math.min(longestWait, RATE_WINDOW_MS));
-  // Where the store doesn't know since when, the holder may have had the lock since the last known release.
+  // If the store doesn't know when the holder got the lock, assume that it was at the last known release.
   const released = served.length === 0 ? 0 : Math.min(...served.map(({ to }) => to));
   const standstill = holders.length === 0 ? 0 : Math.min(...holders.map(({ held = released }) => held));
   const average = sum(served.map(({ from, to }) => from - to)) / Math.max(1, served.length);

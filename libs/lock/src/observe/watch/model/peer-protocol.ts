@@ -2,63 +2,68 @@ import type { RunEnding } from '../../../core/diagnostics/call-history.js';
 import type { LockHolder } from '../../../contracts/lock-strategy.js';
 
 /*
- * Questions and answers between processes, as JSON. The first question is which keys matter, the second is about those. All
- * times are ages: milliseconds before the answer, by the clock of the process that gives it.
+ * The JSON messages with which one process queries the others about their locks. It first asks which keys matter (`SummaryQuestion`), and
+ * then asks for the details of those keys (`KeysQuestion`). All times are ages: milliseconds before the response, by the clock of the
+ * responding process.
  *
- * Processes of different versions answer each other, and notices store a `KeysAnswer`. So a new field is optional, and an old one keeps its meaning.
+ * Processes with different versions of the library query each other, and a notice stores a `KeysAnswer`. So a new field must be optional,
+ * and an existing field must keep its meaning.
  */
 
 export type Question = SummaryQuestion | KeysQuestion;
 
 export interface SummaryQuestion {
   readonly about: 'summary';
-  /** Which keys matter: those in trouble, all that calls hold or wait for, or also those that were held lately. */
+  /** Which keys to report: those in trouble, all that calls hold or wait for (`in use`), or also those that were held recently (`used`). */
   readonly which: 'troubled' | 'in use' | 'used';
-  /** Part of a key, method, server or trace id. Not for `troubled`. */
+  /** Part of a key, method, server or trace id. Ignored if `which` is `troubled`. */
   readonly search?: string;
   readonly limit: number;
-  /** `troubled`: whether long holds matter, too, because only the store knows whether other processes wait for them. */
+  /** For `troubled`: whether to report long holds too. That is needed if only the store knows whether other processes wait for them. */
   readonly withHeld?: boolean;
-  /** `troubled`: whether the survey knows every long hold anyway, so that a refusal needn't point to one. */
+  /**
+   * For `troubled`: true if the asking process learns of every long hold anyway. A call that found a key busy then needn't draw attention
+   * to the key.
+   */
   readonly knowsHolders?: boolean;
-  /** How many of its oldest long holds a process reports, whether or not calls wait for them. */
+  /** How many of its oldest long holds the process should report, whether or not calls wait for them. */
   readonly oldest?: number;
 }
 
 export interface KeysQuestion {
   readonly about: 'keys';
   readonly keys: readonly string[];
-  /** Whether to report other keys of their templates, too. */
+  /** Whether to report other keys of the same templates, too. */
   readonly siblings: boolean;
-  /** Whether to report only what shows trouble, because there are many keys. */
+  /** Whether to report only what is needed to detect trouble. This keeps the response small when there are many keys. */
   readonly isBrief?: boolean;
 }
 
-/** What every answer has. */
+/** The fields of every response, which identify the responding process. */
 export interface Answer {
   readonly host: string;
   readonly pid: number;
-  /** The same for all strategies of an application, which answer one by one. */
+  /** The id of the application. Each strategy of an application responds separately, with the same id. */
   readonly application: string;
 }
 
 export interface Summary extends Answer {
-  /** How far its history goes back. */
+  /** How far the process's history goes back. */
   readonly age?: number;
-  /** Calls that failed since the store was last seen to answer, and the age of the first such failure. */
+  /** How many calls have failed since the store last responded. `failingFor` is the age of the first of those failures. */
   readonly failures: number;
   readonly failingFor?: number;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
-  /** Keys and how much they matter, the worst first. */
+  /** The keys with their weights (see `key-ranking.ts`), the worst first. */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
-  /** Whether it has had no room for some keys with a refused call in the last minute. Only for `troubled`. */
+  /** Whether, in the last minute, the process's history had no room for a key that a call found busy. Only for `troubled`. */
   readonly hasDroppedKeys?: boolean;
   /** Only if the question has `oldest`. */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
-  /** The oldest keys of `moreLongHolds`, because other processes may report them, too. */
+  /** The oldest of the keys that `moreLongHolds` counts. Other processes may report the same keys, and each must be counted once. */
   readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
 }
@@ -72,7 +77,7 @@ export interface LongHold {
 
 export interface TemplateSummary {
   readonly template: string;
-  /** Whether its calls skip their work when the lock is busy. */
+  /** Whether the template's calls skip their work when the lock is busy. */
   readonly isJob: boolean;
   /** The method of a job. */
   readonly label?: string;
@@ -80,14 +85,16 @@ export interface TemplateSummary {
   readonly holding: number;
   readonly waiting: number;
   readonly longestWait: number;
-  /** For how long this process has led (`LockService.lead`). */
+  /** For how long this process has been the leader (`LockService.lead`). */
   readonly leads?: number;
-  /** Empty unless the question is about `troubled` keys. So are `runs`. */
+  /** This and `runs` are empty unless the question is about `troubled` keys. */
   readonly steps: Steps;
-  /** Durations as `Durations.pairs` has them. */
+  /** The waiting times, and in `holds` the holding times, in the format of `Durations.pairs`. */
   readonly waits: readonly number[];
   readonly holds: readonly number[];
-  /** The runs of a job in the last 15 minutes, the oldest first. Only the last that ended if there was none, or more than 200. */
+  /**
+   * A job's runs in the last 15 minutes, the oldest first. If there was none, or there were more than 200, only the last ended run is sent.
+   */
   readonly runs: readonly AgedCall[];
   readonly lastSuccess?: AgedCall;
   /** When runs of the last 15 minutes failed or were interrupted. */
@@ -96,24 +103,24 @@ export interface TemplateSummary {
   readonly elsewhere?: readonly number[];
 }
 
-/** Fifteen minutes in steps of ten seconds, the oldest first. Lists of zeros are empty, because most are. */
+/** The activity of fifteen minutes in steps of ten seconds, the oldest first. A list that has only zeros, as most do, is sent empty. */
 export interface Steps {
   readonly taken: readonly number[];
-  /** Calls that waited at one time, on average. */
+  /** How many calls were waiting at the same time in each step, on average. */
   readonly waited: readonly number[];
   readonly turnedAway: readonly number[];
 }
 
-/** A hold, or a wait of a call that was turned away. */
+/** A past hold, or the wait of a call that didn't get the lock. `from` and `to` are the ages of its start and its end. */
 export interface AgedCall {
   readonly label: string;
   readonly from: number;
   readonly to: number;
-  /** Of the run of a job. */
+  /** How the run has ended. Only for a job. */
   readonly outcome?: RunEnding;
-  /** Of a run that threw: the class and code, never the message. */
+  /** If a job's run threw: the error's class and code, but never its message. */
   readonly error?: string;
-  /** Of a call that was turned away: the locks that it held while it waited. Absent for a non-waiting call. */
+  /** If the call's wait has timed out: the locks that the call held meanwhile. Absent for a call that doesn't wait. */
   readonly held?: readonly string[];
 }
 
@@ -121,9 +128,9 @@ export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
   /** Only in a notice: the name of the strategy. */
   readonly strategy?: string;
-  /** Only in a notice: how many more keys the process has held for seconds. Absent if the store lists them. */
+  /** Only in a notice: how many more keys the process has held for seconds than it reports. Absent if the store lists all locks anyway. */
   readonly unreportedHolds?: number;
-  /** Only in a notice: whether calls of the process want more keys than it has room for. */
+  /** Only in a notice: whether the process's calls wait for more keys than the process can post notices for. */
   readonly hasDroppedKeys?: boolean;
 }
 
@@ -147,25 +154,25 @@ export interface KeyReport {
   readonly past: readonly AgedCall[];
   /** Whether `past` goes back 15 minutes. */
   readonly isComplete: boolean;
-  /** Present when calls waited for it, or when it has no parameters. */
+  /** Present if calls have waited for the key, or if the key's template has no placeholders. */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
-  /** For how long all calls of the process have been refused. */
+  /** For how long every call of the process has found the key busy. */
   readonly refusedFor?: number;
-  /** Other locks that its holders wait for, at age 0, or that they lately waited for in vain. */
+  /** Other keys that this key's holders wait for. The age is 0 for a current wait, and otherwise says when the wait timed out. */
   readonly awaited?: readonly (readonly [key: string, age: number])[];
   readonly lost?: AgedCall;
-  /** Whether all its losses were forced releases. */
+  /** Whether every loss of the key was a forced release. */
   readonly isForced?: boolean;
-  /** Set if its holder is one of the slow calls that keep the connections of the process. */
+  /** Set if the key's holder is one of the slow calls that use up the process's connection pool. */
   readonly starves?: StarvationCounts;
-  /** The same for its first waiter. */
+  /** Set if the key's first waiter is one of the slow calls that use up the process's connection pool. */
   readonly waiterStarves?: StarvationCounts;
-  /** Whether its calls wait for a connection that slow calls of other keys keep. */
+  /** Whether the key's calls wait for a connection, because slow calls of other keys use up the pool. */
   readonly isStarved?: boolean;
   /** Only in a notice, whose reader may not know the template: see `Template.normalHold`. */
   readonly normalHold?: number;
-  /** Set by the reader of a notice, which is some seconds old. */
+  /** Set by the process that reads a notice, to mark that the report is some seconds old. */
   readonly isNotice?: boolean;
   readonly siblings: readonly (readonly [key: string, past: readonly AgedCall[]])[];
 }
@@ -174,11 +181,11 @@ export interface HolderReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly label: string;
   readonly method?: string;
   readonly held: number;
-  /** Whether it goes on without its lock. */
+  /** Whether the call has lost its lock, and is still running. */
   readonly isLost: boolean;
   readonly trace?: string;
   readonly token?: number;
-  /** One lock that it waits for at the same time, for versions that don't know `awaited`. */
+  /** One key that the holder is waiting for. This is sent for older versions of the library, which don't read `KeyReport.awaited`. */
   readonly waitsFor?: string;
 }
 
@@ -187,14 +194,14 @@ export interface WaiterReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly method?: string;
   readonly waited: number;
   readonly trace?: string;
-  /** Locks that it holds at the same time. */
+  /** The keys that the waiter holds while it waits. */
   readonly holds: readonly string[];
 }
 
 const CALL: AgedCall = { label: '', from: 0, to: 0 };
 const STEPS: Steps = { taken: [0], waited: [0], turnedAway: [0] };
 
-/** Examples of answers, with every field that an answer must have. */
+/** Sample responses for {@link matchesShape}. Each has every field that a response of its kind must have. */
 export const ANSWER: Answer = { host: '', pid: 0, application: '' };
 export const SUMMARY: Summary = {
   ...ANSWER,
@@ -222,7 +229,7 @@ export const KEYS_ANSWER: KeysAnswer = {
 
 export const LONG_HOLD: LongHold = { key: '', template: '', holder: { label: '', held: 0, isLost: false } };
 
-/** Undefined unless it is JSON: any client of the store can send an answer. */
+/** Parses JSON, and returns undefined for invalid text. Any client of the store can send a response, so the text can't be trusted. */
 export function parse(text: string): unknown {
   try {
     return JSON.parse(text);
@@ -231,12 +238,15 @@ export function parse(text: string): unknown {
   }
 }
 
-/** Whether an answer has the fields of its example. A process with another version of the library may send others. */
+/**
+ * Whether a response has all fields of the example, with the same types. A process with another version of the library may send other
+ * fields.
+ */
 export function isLike<Example>(answer: unknown, example: Example): answer is Example {
   if (typeof answer !== typeof example || Array.isArray(answer) !== Array.isArray(example)) return false;
   if (typeof example !== 'object' || example === null) return true;
   if (Array.isArray(answer) && answer.length === 0) return true;
-  // The first item stands for all of a list, because the same code wrote them.
+  // Of a list, only the first item is checked, because the same code wrote all items.
   return Object.entries(example).every(([name, part]) =>
     isLike((answer as Readonly<Record<string, unknown>> | null)?.[name], part),
   );

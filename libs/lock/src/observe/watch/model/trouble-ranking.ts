@@ -8,18 +8,18 @@ import { HELD_AT_LEAST } from '../../../contracts/lock-strategy.js';
 import type { LockView } from './lock-view.js';
 import { wasReleased } from './formatting.js';
 
-/** A hold is stuck when it has lasted for longer than this (milliseconds), and longer than three normal ones. */
+/** A hold counts as stuck once it has lasted longer than this, and longer than three normal holds. */
 export const MIN_STUCK = 30_000;
 const STUCK_FACTOR = 3;
-/** A lock is crowded when calls wait for longer than this (milliseconds), and longer than two usual holds. */
+/** A lock counts as crowded when calls wait longer than this, and longer than two normal holds. */
 export const MIN_CROWDED = 1_000;
 const CROWDED_FACTOR = 2;
 const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded'];
 
 /**
- * The lanes that something is wrong with, the worst first: each followed by those that are stuck behind it.
+ * Returns the locks that are in trouble, the worst first. Each lock is followed by the locks that are stuck behind it.
  *
- * @param strategies - the lanes of each strategy, by key
+ * @param strategies - for each strategy, its lock views by key
  */
 export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
   const found = strategies.flatMap((lanes) =>
@@ -36,7 +36,7 @@ export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]
       rankOf(one) - rankOf(other) ||
       starvingFor(other) - starvingFor(one) ||
       (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
-      // The locks of a deadlock or of a full pool are all alike, and would take turns at the top.
+      // The locks of a deadlock or of a full pool all rank the same. Sort them by key, or a different one would be on top at each update.
       ((one.behind ?? one.starves) === undefined ? 0 : one.key.localeCompare(other.key)),
   );
   const behind = sorted.filter((lane) => lane.behind !== undefined);
@@ -50,7 +50,10 @@ export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]
   return [...inOrder];
 }
 
-/** All lanes, so that a cut takes trouble last: those in trouble, those with the most waiters, the oldest long holds, and leaders. */
+/**
+ * Sorts all locks by importance, so that a truncated list keeps those that matter. Locks in trouble come first, then those with the most
+ * waiters, then the oldest long holds, and then leaders.
+ */
 export function worstFirst(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
   const worst = troubled(...strategies);
   const nameOf = ({ strategy, key }: LockView): string => `${strategy} ${key}`;
@@ -66,16 +69,17 @@ export function worstFirst(...strategies: readonly ReadonlyMap<string, LockView>
   return [...worst, ...others];
 }
 
-/** The age of its oldest hold, if that is over 30 seconds and no leader's. Otherwise 0. */
+/** The age of a lock's oldest hold, if that is over 30 seconds and the holder is no leader. Otherwise 0. */
 export function longHoldOf({ holders, isLed }: LockView): number {
   const age = Math.max(...holders.map(({ held = 0 }) => held));
   return isLed !== true && age > MIN_STUCK ? age : 0;
 }
 
 /**
- * Whether only the store can tell if a lock is stuck: no process reports its holder, or none reports a waiter for its long hold.
+ * Whether the store must be queried to tell if a lock is stuck. That is the case if no process reports the lock's holder, or if the lock
+ * has a long hold and no process reports a waiter.
  *
- * @param isAlone - whether there may be processes that were not asked
+ * @param isAlone - whether there may be other processes that were not queried
  */
 export function needsStore(lane: LockView, isAlone: boolean): boolean {
   if (lane.holders.length > 0) return isAlone && isStuck(lane) && !isWanted(lane);
@@ -83,12 +87,12 @@ export function needsStore(lane: LockView, isAlone: boolean): boolean {
   return isWanted(lane) && !isMoving && !isFollowed(lane);
 }
 
-/** A release is the operator's own cure, and stays listed for 15 minutes. So it comes after all trouble that goes on. */
+/** A lock that an operator has released by force stays listed as lost for 15 minutes. It is ranked after all trouble that still goes on. */
 function rankOf(lane: LockView & { readonly trouble: LockTrouble }): number {
   return wasReleased(lane) ? RANKS.length : RANKS.indexOf(lane.trouble);
 }
 
-/** For how long it has been held, if it keeps a connection that other calls lack. Otherwise 0. */
+/** For how long a lock has been held, if its holder keeps a database connection that other calls are waiting for. Otherwise 0. */
 function starvingFor({ starves, holders }: LockView): number {
   return starves === undefined || starves.calls === 0 ? 0 : (holders[0]?.held ?? 1);
 }
@@ -99,15 +103,16 @@ function isFollowed({ queue }: LockView): boolean {
 
 function troubleOf(lane: LockView): LockTrouble | undefined {
   if (isWanted(lane) && isStuck(lane)) return 'stuck';
-  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from a loss, so that shows as lost.
+  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from a loss. Both show as lost.
   if (lane.isLost) return 'lost';
   return isCrowded(lane) ? 'crowded' : undefined;
 }
 
 /**
- * The lock that its holder waits for, if that is stuck or waits for a stuck one. So does each lock of a deadlock.
+ * Returns the key that this lock's holder waits for, if that key is stuck, or its holder in turn waits for a stuck key. Each lock of a
+ * deadlock also counts as stuck behind the next one.
  *
- * @param passed - the locks that were looked at, and whether their holders wait for this one
+ * @param visited - the keys seen so far. The value is true while a key is on the current path, so meeting such a key again is a deadlock.
  */
 function stuckBehind(
   lane: LockView,
@@ -125,31 +130,37 @@ function stuckBehind(
 }
 
 /**
- * Whether a call waits for the lock or its holder's connection, or has timed out or been skipped within the last minute. Only such a lock
- * is shown as stuck.
+ * Whether other calls need the lock: a call waits for the lock or for its holder's connection, or has timed out or been skipped within the
+ * last minute. A long hold that hinders nobody is never shown as stuck.
  */
 function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: LockView): boolean {
   if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT)) return true;
-  // Non-waiting calls count only if the job's usual duration is known. In its first run after a deployment it isn't.
+  // Skipped calls count only if the job's usual duration is known. During the job's first run after a deployment, it isn't.
   return (
     (usualHold ?? normalHold) !== undefined &&
     waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT))
   );
 }
 
-/** Also true from when one waiter has become the holder until the next one comes. */
+/**
+ * Like `isWanted`, but also true if a call has waited recently. That bridges the moment after one waiter got the lock and before the next
+ * comes.
+ */
 function isContended(lane: LockView): boolean {
   return isWanted(lane) || lane.activity.waited.slice(-RECENT / STEP).some((calls) => calls > 0);
 }
 
-/** Of several holders the latest one counts, because others still get in while one is quick. A leader holds its lock for long on purpose. */
+/**
+ * Whether a lock is held for far too long. If it has several holders, the latest one counts, because calls still get in while any holder is
+ * quick. A leader is never stuck, because it holds its lock for a long time on purpose.
+ */
 function isStuck(lane: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = lane;
   if (lane.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // Where the store doesn't know since when, the lock is held for as long as calls wait for it or are refused, and none gets it.
-  // That is so for another server's holder with `quorumLock()`, and with `typeormLock()` on MySQL and MariaDB.
-  // Skipped jobs don't count as refused.
+  // The store doesn't know the age of another server's hold with `quorumLock()`, or with `typeormLock()` on MySQL and MariaDB. The age is
+  // then taken to be the time for which calls have waited or found the lock busy, without any call getting it. Skipped jobs don't count
+  // here.
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
@@ -164,7 +175,10 @@ function isCrowded(lane: LockView): boolean {
   return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * normalHold;
 }
 
-/** After slow calls, and in the first run of a job, a hang takes minutes to count as stuck. Meanwhile it must not read as an all-clear. */
+/**
+ * Whether a holder visibly blocks other calls, although it doesn't count as stuck yet. After some slow calls, and in a job's first run, a
+ * hang takes minutes to count as stuck. Meanwhile the dashboard must not say that all is well.
+ */
 function isBlocking({
   holders,
   waiters,
@@ -179,7 +193,7 @@ function isBlocking({
   if (holders.length === 0 || held <= MIN_CROWDED) return false;
   if (timeouts.some(({ to }) => to < Math.min(held, RECENT))) return true;
   if (waiting > 0 && held > MIN_STUCK && (held > normalHold || longestWait(waiters) > MIN_STUCK)) return true;
-  // Other servers skip the tick that began the run. Only a later tick is a sign of a hang.
+  // Other servers always skip the tick that started this run. Only the skip of a later tick is a sign of a hang.
   const skips = usualHold === undefined ? waiters.flatMap(({ turnedAway }) => turnedAway) : [];
   return skips.some((age) => age < Math.min(held - MIN_STUCK, RECENT));
 }
