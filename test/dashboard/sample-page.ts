@@ -3,7 +3,7 @@ import { NestFactory } from '@nestjs/core';
 import { LockDashboardModule, type LockDashboardOptions } from 'nestjs-distributed-lock/dashboard';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
 import type {
-  LockPicture,
+  LockDetails,
   Overview,
   ReleaseOutcome,
 } from '../../libs/lock/src/observe/watch/model/dashboard.types';
@@ -15,7 +15,7 @@ export class SamplePictures implements Pick<LockWatch, 'overview' | 'hasStrategy
   readonly released: (readonly [key: string, token: number, strategy: string | undefined])[] = [];
   outcome: ReleaseOutcome = 'released';
   private all: Overview = OVERVIEW;
-  private one: LockPicture = LOCK;
+  private one: LockDetails = LOCK;
 
   show(all: Overview, one = LOCK): void {
     this.all = all;
@@ -31,7 +31,7 @@ export class SamplePictures implements Pick<LockWatch, 'overview' | 'hasStrategy
     return true;
   }
 
-  lock(): Promise<LockPicture> {
+  lock(): Promise<LockDetails> {
     return Promise.resolve(this.one);
   }
 

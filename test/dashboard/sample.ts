@@ -3,8 +3,8 @@ import type {
   Activity,
   Hold,
   JobRow,
-  LockLane,
-  LockPicture,
+  LockRow,
+  LockDetails,
   Overview,
   StoreState,
   TemplateRow,
@@ -169,7 +169,7 @@ export const STORE_AWAY: Overview = {
   store: { name: 'Redis', isAvailable: false, failures: 48, failingFor: 95_000 },
 };
 
-export const LOCK: LockPicture = {
+export const LOCK: LockDetails = {
   name: 'shop-production',
   store: REDIS,
   lane: stuckLane(),
@@ -248,18 +248,18 @@ export const LOCK: LockPicture = {
 };
 
 /** The page of the job that failed last night. */
-export const JOB: LockPicture = {
+export const JOB: LockDetails = {
   ...{ ...LOCK, lane: lane({ key: 'invoices' }), queue: [], siblings: [], mayRelease: false },
   jobs: OVERVIEW.jobs.filter(({ template }) => template === 'invoices'),
 };
 
-function stuckLane(): LockLane {
+function stuckLane(): LockRow {
   const [stuck] = OVERVIEW.troubled;
   if (stuck === undefined) throw new Error('The sample has no stuck lock');
   return stuck;
 }
 
-function lane(given: Partial<LockLane> & Pick<LockLane, 'key'>): LockLane {
+function lane(given: Partial<LockRow> & Pick<LockRow, 'key'>): LockRow {
   return {
     ...{ strategy: 'default', holders: [], waiting: 0, waiters: [], holds: [], rate: 0, turnedAway: 0 },
     activity: activity(

@@ -10,29 +10,29 @@ import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { MAX_LISTED, type ListedProcess, type ListedWaiter } from '../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState, type LockStrategy } from '../../contracts/lock-strategy.js';
 import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
-import { candidatesOf, longKeysOf, LOST, MAY_BE_STUCK, WANTED } from './key-ranking.js';
-import type { ClearedKeys } from './recently-free-keys.js';
-import { latest } from './job-rows.js';
+import { candidatesOf, longKeysOf, LOST_WEIGHT, MAY_BE_STUCK_WEIGHT, WANTED_WEIGHT } from './key-ranking.js';
+import type { RecentlyFreeKeys } from './recently-free-keys.js';
+import { latestRunOf } from './job-rows.js';
 import { keyMatcher, likelyKeys } from './model/key-search.js';
 import {
   isSameProcess,
-  laneOf,
+  buildLockView,
   sum,
   sumOfSteps,
   withHost,
   type LockView,
-  type Template,
+  type TemplateStats,
 } from './model/lock-view.js';
-import { answerFrom, MAX_NOTICES, postersOf } from './trouble-notices.js';
+import { responseFromNotices, MAX_NOTICES, postersOf } from './trouble-notices.js';
 import type { Coverage, StoreState } from './model/dashboard.types.js';
-import { answerTo } from './process-report.js';
+import { respondTo } from './process-report.js';
 import {
-  ANSWER,
-  isLike,
-  KEYS_ANSWER,
-  LONG_HOLD,
-  parse,
-  SUMMARY,
+  SAMPLE_ANSWER,
+  matchesShape,
+  SAMPLE_KEYS_ANSWER,
+  SAMPLE_LONG_HOLD,
+  tryParseJson,
+  SAMPLE_SUMMARY,
   type Answer,
   type KeyReport,
   type KeysAnswer,
@@ -42,7 +42,7 @@ import {
   type SummaryQuestion,
   type TemplateSummary,
 } from './model/peer-protocol.js';
-import { longHoldOf, needsStore, troubled, worstFirst } from './model/trouble-ranking.js';
+import { longHoldOf, needsStore, findTroubled, sortWorstFirst } from './model/trouble-ranking.js';
 import { count, sentences, serverOf, withPid } from './model/formatting.js';
 
 /** What all processes report about the locks of one strategy. */
@@ -65,11 +65,11 @@ export interface ClusterSnapshot {
   readonly limitation?: string;
   /** The part of `limitation` that says why this snapshot may have missed a stuck lock. */
   readonly gap?: string;
-  readonly templates: ReadonlyMap<string, Template>;
+  readonly templates: ReadonlyMap<string, TemplateStats>;
   /** The keys that matter to the request. With a search, these are the keys that match. */
   readonly candidates: ReadonlySet<string>;
   /** The views of the requested keys, and of the other keys that their holders and waiters hold or wait for. */
-  readonly lanes: ReadonlyMap<string, LockView>;
+  readonly views: ReadonlyMap<string, LockView>;
   /** How many keys matter to the request, but have no view. */
   readonly more: number;
   /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
@@ -77,7 +77,7 @@ export interface ClusterSnapshot {
   readonly moreLongHolds: number;
 }
 
-export interface SurveyRequest extends Omit<SummaryQuestion, 'about'> {
+export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
   /** A key to report in any case, together with other keys of its template. */
   readonly key?: string;
   /** The maximum number of `longHolds` in the snapshot. */
@@ -99,11 +99,11 @@ const MAX_UNCLEAR = 40;
 /** The maximum number of brief key reports from all processes together. Redis closes a connection that has 32 MB of unread messages. */
 const MAX_BRIEF_REPORTS = 5_000;
 /** If the store takes longer to report about single keys, the snapshot does without those reports. */
-const STORE_TIMEOUT = 500;
+const INSPECT_TIMEOUT_MS = 500;
 /** How long the store may take to list all locks. This limit is higher, because the snapshot would be wrong without the list. */
-const LIST_TIMEOUT = 5_000;
+const LIST_TIMEOUT_MS = 5_000;
 /** The name of this process if the store has no names for processes. */
-const HERE = 'this process';
+const THIS_PROCESS = 'this process';
 
 /**
  * Takes a snapshot by querying all processes of a strategy twice: first for the keys that matter, and then for the details of those keys.
@@ -112,20 +112,20 @@ const HERE = 'this process';
  * @param calls - the calls of this process. Undefined in the CLI, which only observes and has no locks.
  * @param cleared - the keys that the store has reported as not stuck to earlier snapshots of this strategy
  */
-export async function surveyOf(
+export async function takeSnapshot(
   name: string,
   strategy: LockStrategy,
   calls: LockTracker | undefined,
-  cleared: ClearedKeys,
+  cleared: RecentlyFreeKeys,
   {
     key,
     oldest = 0,
     limit,
     checked = MAX_LISTED,
-    listTimeout = LIST_TIMEOUT,
+    listTimeout = LIST_TIMEOUT_MS,
     otherStrategies,
     ...request
-  }: SurveyRequest,
+  }: SnapshotRequest,
 ): Promise<ClusterSnapshot> {
   const { search = '' } = request;
   const { peers, notices } = strategy;
@@ -137,7 +137,7 @@ export async function surveyOf(
   const others = new Set<string>();
   let failure: Error | undefined;
   const reading =
-    notices && inTime(notices.read(), listTimeout).catch((error: Error) => void (failure = error));
+    notices && awaitOrTimeOut(notices.read(), listTimeout).catch((error: Error) => void (failure = error));
   const posted = (reading && (await reading)) ?? [];
   const posters = postersOf(posted, calls, otherStrategies);
   const ask = async <Kind extends Answer>(
@@ -148,14 +148,14 @@ export async function surveyOf(
     const asked = peers?.ask(JSON.stringify(question), names).catch((error: Error) => void (failure = error));
     const answers = new Map<string, Kind>();
     const add = (process: string, answer: unknown): void => {
-      if (!isLike(answer, ANSWER)) return;
+      if (!matchesShape(answer, SAMPLE_ANSWER)) return;
       answered.set(process, answer);
-      if (isLike(answer, sample)) answers.set(process, answer);
+      if (matchesShape(answer, sample)) answers.set(process, answer);
       else others.add(answer.host);
     };
-    if (calls !== undefined) add(peers?.name ?? HERE, answerTo(question, calls, name, peers));
-    for (const poster of posters) add(poster.application, answerFrom(poster, question));
-    for (const [process, text] of (await asked) ?? []) add(process, parse(text));
+    if (calls !== undefined) add(peers?.name ?? THIS_PROCESS, respondTo(question, calls, name, peers));
+    for (const poster of posters) add(poster.application, responseFromNotices(poster, question));
+    for (const [process, text] of (await asked) ?? []) add(process, tryParseJson(text));
     return answers;
   };
 
@@ -164,7 +164,7 @@ export async function surveyOf(
   // Request more keys than are shown. If processes only counted their further keys, a key that several report would be counted twice.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
-    ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SUMMARY),
+    ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SAMPLE_SUMMARY),
     // Don't request the list from a store that has just failed to respond, because that would time out as well.
     listOf(strategy, key === undefined && failure === undefined ? search : undefined, listTimeout).catch(
       (error: Error) => {
@@ -174,23 +174,23 @@ export async function surveyOf(
     ),
   ]);
   const latency = performance.now() - startedAt;
-  const processes = named(answered, isAlone);
+  const processes = withDisplayNames(answered, isAlone);
   const templates = templatesOf(name, summaries, processes);
-  const lanes = new Map<string, LockView>();
+  const views = new Map<string, LockView>();
   const all = [...summaries.values()];
   const oldestHolds = longHoldsOf(summaries);
   const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
   const candidates = candidatesOf(all, listed.values(), longHeld);
-  const weightOf = (each: string): number => candidates.get(each) ?? WANTED;
+  const weightOf = (each: string): number => candidates.get(each) ?? WANTED_WEIGHT;
   /** The keys that may be stuck, and about which the store has not reported. */
   const unclear = new Set<string>();
   let isAnswerMissing = false;
-  const look = async (keys: readonly string[], isBrief = false): Promise<void> => {
+  const loadViews = async (keys: readonly string[], isBrief = false): Promise<void> => {
     if (keys.length === 0) return;
     const names = [...summaries.keys()].filter((process) => process !== peers?.name);
     const unlisted = keys.filter((each) => !isBrief && !listed.has(each)).slice(0, MAX_INSPECTED);
     const [answers, inspected] = await Promise.all([
-      ask({ about: 'keys', keys, siblings: key !== undefined, isBrief }, KEYS_ANSWER, names),
+      ask({ about: 'keys', keys, siblings: key !== undefined, isBrief }, SAMPLE_KEYS_ANSWER, names),
       inspect(strategy, unlisted),
     ]);
     isAnswerMissing ||= answers.size < summaries.size;
@@ -198,69 +198,78 @@ export async function surveyOf(
     for (const [process, answer] of answers) {
       for (const report of answer.keys) reports.get(report.key)?.set(process, report);
     }
-    [...reports].forEach(([each, told]) => {
-      const seen = listed.get(each) ?? inspected[unlisted.indexOf(each)];
+    [...reports].forEach(([each, reported]) => {
+      const storeState = listed.get(each) ?? inspected[unlisted.indexOf(each)];
       const parts = {
         processes,
         templates,
         hasPeers: peers !== undefined,
-        lists: strategy.list !== undefined,
-        seen,
+        storeListsLocks: strategy.list !== undefined,
+        storeState,
       };
-      const lane = laneOf({ ...parts, key: each, strategy: name, reports: told });
-      lanes.set(each, { ...lane, isBrief });
+      const view = buildLockView({ ...parts, key: each, strategy: name, reports: reported });
+      views.set(each, { ...view, isBrief });
       const mayBeStuck =
-        weightOf(each) >= MAY_BE_STUCK && ![...told.values()].some(({ isClosed }) => isClosed);
-      if (onlyInspects && seen === undefined && mayBeStuck && needsStore(lane, isAlone)) unclear.add(each);
+        weightOf(each) >= MAY_BE_STUCK_WEIGHT && ![...reported.values()].some(({ isClosed }) => isClosed);
+      if (onlyInspects && storeState === undefined && mayBeStuck && needsStore(view, isAlone))
+        unclear.add(each);
       else unclear.delete(each);
       // If no process holds the requested key, only the store can confirm that it is free. Without the store's response, the snapshot
       // fails.
-      if (each === key && lane.holders.length === 0 && seen === undefined && strategy.inspect !== undefined) {
+      if (
+        each === key &&
+        view.holders.length === 0 &&
+        storeState === undefined &&
+        strategy.inspect !== undefined
+      ) {
         failure ??= new LockUnavailableError('it does not answer', { key, strategy: name });
       }
     });
   };
   const ranked = [...candidates.keys()];
   if (ranked.length > limit)
-    await look(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
-  const worst = [...new Set([...worstFirst(lanes).map((lane) => lane.key), ...ranked])].slice(0, limit);
+    await loadViews(ranked.slice(0, Math.min(checked, MAX_BRIEF_REPORTS / all.length)), true);
+  const worst = [...new Set([...sortWorstFirst(views).map((view) => view.key), ...ranked])].slice(0, limit);
   // The search text may be a whole key. Look that key up in the store too, which knows holders that no process reports.
   const searched = isOverlong(search) ? [] : likelyKeys(search);
-  await look(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
-  const related = relatedTo([...lanes.values()]).filter((each) => lanes.get(each)?.isBrief !== false);
+  await loadViews(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
+  const related = relatedTo([...views.values()]).filter((each) => views.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
   // Calls wait or have waited for these keys, and no process reports a holder. Most of these keys are free by now, as after a double click.
   const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
-    (each) => (unclear.has(each) || !lanes.has(each)) && weightOf(each) >= WANTED && weightOf(each) < LOST,
+    (each) =>
+      (unclear.has(each) || !views.has(each)) &&
+      weightOf(each) >= WANTED_WEIGHT &&
+      weightOf(each) < LOST_WEIGHT,
   );
-  const clear = await cleared.among(unexplained, MAX_UNCLEAR, (keys) => inspect(strategy, keys));
+  const clear = await cleared.findAmong(unexplained, MAX_UNCLEAR, (keys) => inspect(strategy, keys));
   for (const each of clear) unclear.delete(each);
   const doubtful = new Set([...unclear, ...unexplained.filter((each) => !clear.has(each))]);
   const untried = [...doubtful].filter((each) => !tried.includes(each)).slice(0, MAX_UNCLEAR);
-  await look([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
+  await loadViews([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
-  const longHolds = [...oldestHolds].filter(([each]) => !lanes.has(each)).slice(0, oldest);
+  const longHolds = [...oldestHolds].filter(([each]) => !views.has(each)).slice(0, oldest);
   // The overview counts the keys without a view as held. So skip the keys that were only busy for a moment, and are known to be fine.
   const leftOut = [...candidates].filter(
     ([each, weight]) =>
-      !lanes.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
+      !views.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
   // A process names its heaviest keys, and only counts the rest. So none of the rest weighs more than the last key that was named.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
-    onlyInspects || longHeld.size > 0 || [...lanes.values()].some((lane) => longHoldOf(lane) > 0);
+    onlyInspects || longHeld.size > 0 || [...views.values()].some((view) => longHoldOf(view) > 0);
   const isUnchecked =
     isAnswerMissing ||
     (mayHaveLongHold && all.some(({ hasDroppedKeys }) => hasDroppedKeys === true)) ||
     unclear.size > 0 ||
     listed.size >= MAX_LISTED ||
-    [...leftOut, ...lastNamed].some(([, weight]) => weight >= MAY_BE_STUCK);
-  const missing = missingOf(name, strategy, failure, others);
+    [...leftOut, ...lastNamed].some(([, weight]) => weight >= MAY_BE_STUCK_WEIGHT);
+  const missing = missingLocksTextOf(name, strategy, failure, others);
   const unchecked =
     isUnchecked && key === undefined
       ? `Not all locks of the strategy "${name}" could be checked and counted. Search for a key to check it.`
       : undefined;
-  const silent = key === undefined ? silentHolderOf(lanes, () => postersOf(posted)) : undefined;
+  const silent = key === undefined ? silentHolderTextOf(views, () => postersOf(posted)) : undefined;
   // The store has just responded, so any recorded outage is over.
   if (calls !== undefined && failure === undefined) calls.historyOf(name).outage = undefined;
   return {
@@ -280,14 +289,15 @@ export async function surveyOf(
     coverage: !isAlone ? undefined : (notices ?? strategy.list) === undefined ? 'this server' : 'slow locks',
     answered: processes,
     limitation:
-      missing ?? sentences([scopeOf(name, strategy), ...posters.map(unreportedOf), unchecked, silent]),
+      missing ??
+      sentences([coverageTextOf(name, strategy), ...posters.map(unreportedTextOf), unchecked, silent]),
     gap: missing ?? sentences([unchecked, silent]),
     templates,
     candidates: new Set([...candidates.keys(), ...searched]),
-    lanes: withCounts(lanes),
+    views: withWaiterCounts(views),
     more: leftOut.length + sum(all.map(({ moreKeys }) => moreKeys)),
     longHolds: longHolds.map(([each, holds]) =>
-      laneOf({
+      buildLockView({
         key: each,
         strategy: name,
         reports: new Map(holds.map(reportOf)),
@@ -297,15 +307,15 @@ export async function surveyOf(
       }),
     ),
     moreLongHolds:
-      [...longHeld].filter((each) => !lanes.has(each)).length -
+      [...longHeld].filter((each) => !views.has(each)).length -
       longHolds.length +
       sum(all.map((summary) => (summary.moreLongHolds ?? 0) - longKeysOf(summary).length)),
   };
 }
 
 /** The keys that the holders of these locks wait for, which may be the cause of trouble, followed by the keys that their waiters hold. */
-function relatedTo(lanes: readonly LockView[]): readonly string[] {
-  const shown = lanes.filter(({ isBrief }) => isBrief !== true);
+function relatedTo(views: readonly LockView[]): readonly string[] {
+  const shown = views.filter(({ isBrief }) => isBrief !== true);
   return [
     ...shown.flatMap(({ waitsFor = [] }) => waitsFor),
     ...shown.flatMap(({ queue, timeouts = [] }) => [
@@ -319,7 +329,7 @@ function relatedTo(lanes: readonly LockView[]): readonly string[] {
 function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
   const all: HoldOfProcess[] = [];
   for (const [process, { longHolds }] of summaries) {
-    if (isLike(longHolds, [LONG_HOLD])) for (const hold of longHolds) all.push([process, hold]);
+    if (matchesShape(longHolds, [SAMPLE_LONG_HOLD])) for (const hold of longHolds) all.push([process, hold]);
   }
   const byKey = new Map<string, HoldOfProcess[]>();
   all.sort((one, other) => other[1].holder.held - one[1].holder.held);
@@ -353,7 +363,10 @@ function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly
  *
  * @param isAlone - whether there may be other processes that were not queried
  */
-function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): ReadonlyMap<string, ListedProcess> {
+function withDisplayNames(
+  answered: ReadonlyMap<string, Answer>,
+  isAlone: boolean,
+): ReadonlyMap<string, ListedProcess> {
   const all = [...answered.values()];
   return new Map(
     [...answered].map(([process, { host, pid, application }]) => {
@@ -366,16 +379,16 @@ function named(answered: ReadonlyMap<string, Answer>, isAlone: boolean): Readonl
 }
 
 /** For each lock that a waiter holds, fills in how many calls wait for that lock. */
-function withCounts(lanes: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
+function withWaiterCounts(views: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
   const counted = (call: ListedWaiter): ListedWaiter => ({
     ...call,
-    holds: call.holds.map(({ key }) => ({ key, waiting: lanes.get(key)?.waiting ?? 0 })),
+    holds: call.holds.map(({ key }) => ({ key, waiting: views.get(key)?.waiting ?? 0 })),
   });
-  return new Map([...lanes].map(([key, lane]) => [key, { ...lane, queue: lane.queue.map(counted) }]));
+  return new Map([...views].map(([key, view]) => [key, { ...view, queue: view.queue.map(counted) }]));
 }
 
 /** @throws {LockUnavailableError} the store has not responded within `timeout` milliseconds. */
-async function inTime<Result>(answer: Promise<Result>, timeout: number): Promise<Result> {
+async function awaitOrTimeOut<Result>(answer: Promise<Result>, timeout: number): Promise<Result> {
   const late = sleep(timeout, undefined, { ref: false });
   const result = await Promise.race([answer, late]);
   if (result === undefined) throw new LockUnavailableError('it does not answer');
@@ -395,7 +408,7 @@ async function listOf(
 ): Promise<ReadonlyMap<string, LockState>> {
   if (strategy.list === undefined || strategy.peers !== undefined || search === undefined) return new Map();
   const limit = MAX_LISTED;
-  const [all, found] = await inTime(
+  const [all, found] = await awaitOrTimeOut(
     Promise.all([strategy.list({ limit }), search === '' ? [] : strategy.list({ search, limit })]),
     timeout,
   );
@@ -418,21 +431,21 @@ async function inspect(
   strategy: LockStrategy,
   keys: readonly string[],
 ): Promise<readonly (LockState | undefined)[]> {
-  const endsAt = performance.now() + STORE_TIMEOUT;
+  const endsAt = performance.now() + INSPECT_TIMEOUT_MS;
   // This process may have been paused past the timeout. Give the event loop one more turn, to read the responses that have arrived.
-  const end = sleep(STORE_TIMEOUT, undefined, { ref: false }).then(() => turn(undefined));
+  const end = sleep(INSPECT_TIMEOUT_MS, undefined, { ref: false }).then(() => turn(undefined));
   // This function is async so that it rejects, and doesn't throw, if a custom strategy throws synchronously.
   const ask = async (key: string): Promise<LockState | undefined> => strategy.inspect?.(key);
-  const look = (key: string): Promise<LockState | undefined> =>
+  const inspectInTime = (key: string): Promise<LockState | undefined> =>
     Promise.race([ask(key).catch(() => undefined), end]);
-  if (strategy.peers !== undefined) return Promise.all(keys.map(look));
+  if (strategy.peers !== undefined) return Promise.all(keys.map(inspectInTime));
   // Look up one key at a time, because each lookup may take a connection that the application needs.
-  const seen: (LockState | undefined)[] = [];
-  for (const key of keys) if (performance.now() < endsAt) seen.push(await look(key));
-  return seen;
+  const states: (LockState | undefined)[] = [];
+  for (const key of keys) if (performance.now() < endsAt) states.push(await inspectInTime(key));
+  return states;
 }
 
-function missingOf(
+function missingLocksTextOf(
   name: string,
   { storeName = name }: LockStrategy,
   failure: Error | undefined,
@@ -448,13 +461,13 @@ function missingOf(
  * Returns a warning about a long hold that may be stuck without anyone noticing. Calls in the holder's own process wait in that process's
  * memory, so only a notice can reveal them. A process with an earlier release of the library posts no notices.
  */
-function silentHolderOf(
-  lanes: ReadonlyMap<string, LockView>,
+function silentHolderTextOf(
+  views: ReadonlyMap<string, LockView>,
   posters: () => readonly KeysAnswer[],
 ): string | undefined {
-  const unreported = [...lanes.values()].filter((lane) => lane.isUnreported === true && longHoldOf(lane) > 0);
+  const unreported = [...views.values()].filter((view) => view.isUnreported === true && longHoldOf(view) > 0);
   if (unreported.length === 0) return undefined;
-  const [posting, known] = [posters(), new Set(troubled(lanes).map(({ key }) => key))];
+  const [posting, known] = [posters(), new Set(findTroubled(views).map(({ key }) => key))];
   for (const { key, holders } of unreported) {
     const { process } = holders[0];
     if (process.pid !== 0 && !known.has(key) && !posting.some((poster) => isSameProcess(process, poster)))
@@ -463,12 +476,12 @@ function silentHolderOf(
   return undefined;
 }
 
-function unreportedOf({ unreportedHolds = 0, ...process }: KeysAnswer): string | undefined {
+function unreportedTextOf({ unreportedHolds = 0, ...process }: KeysAnswer): string | undefined {
   if (unreportedHolds === 0) return undefined;
   return `${withPid(process)} holds ${count(unreportedHolds, 'more lock')} than it reports.`;
 }
 
-function scopeOf(name: string, strategy: LockStrategy): string | undefined {
+function coverageTextOf(name: string, strategy: LockStrategy): string | undefined {
   const { peers, traits } = strategy;
   if (peers !== undefined) return undefined;
   const which = `"${name}" (${strategyNameOf(strategy)})`;
@@ -491,24 +504,28 @@ function templatesOf(
   strategy: string,
   summaries: ReadonlyMap<string, Summary>,
   processes: ReadonlyMap<string, ListedProcess>,
-): ReadonlyMap<string, Template> {
-  const told = new Map<string, Told[]>();
+): ReadonlyMap<string, TemplateStats> {
+  const reported = new Map<string, ProcessTemplateSummary[]>();
   for (const [name, { templates }] of summaries) {
     for (const summary of templates)
-      told.getOrInsert(summary.template, []).push({ ...summary, process: processes.get(name) });
+      reported.getOrInsert(summary.template, []).push({ ...summary, process: processes.get(name) });
   }
-  return new Map([...told].map(([template, all]) => [template, merged(strategy, template, all)]));
+  return new Map([...reported].map(([template, all]) => [template, mergeTemplate(strategy, template, all)]));
 }
 
-interface Told extends TemplateSummary {
+interface ProcessTemplateSummary extends TemplateSummary {
   readonly process: ListedProcess | undefined;
 }
 
 /** Adds up one template's summaries from all processes in a single pass. Merging a hundred processes one by one would take seconds. */
-function merged(strategy: string, template: string, all: readonly Told[]): Template {
+function mergeTemplate(
+  strategy: string,
+  template: string,
+  all: readonly ProcessTemplateSummary[],
+): TemplateStats {
   const leader = all.find(({ leads }) => leads !== undefined);
-  const isJob = all.some((told) => told.isJob);
-  const holds = all.flatMap((told) => told.holds);
+  const isJob = all.some((reported) => reported.isJob);
+  const holds = all.flatMap((reported) => reported.holds);
   return {
     strategy,
     template,
@@ -526,7 +543,9 @@ function merged(strategy: string, template: string, all: readonly Told[]): Templ
     usualHold: usualDuration(holds),
     normalHold: usualDuration(holds, isJob ? 0 : 1),
     runs: all.flatMap(({ process, runs }) => withHost(runs, process)).sort((a, b) => b.from - a.from),
-    lastSuccess: latest(all.flatMap(({ process, lastSuccess: run }) => withHost(run ? [run] : [], process))),
+    lastSuccess: latestRunOf(
+      all.flatMap(({ process, lastSuccess: run }) => withHost(run ? [run] : [], process)),
+    ),
     failures: all.flatMap(({ failures = [] }) => failures),
   };
 }

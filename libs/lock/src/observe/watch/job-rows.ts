@@ -3,11 +3,11 @@
  * has no other source. After a failure, a job stays in trouble until a run succeeds.
  */
 import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
-import { activityOf, MAX_HOLDS, sum, type LockView, type Template } from './model/lock-view.js';
+import { activityOf, MAX_HOLDS, sum, type LockView, type TemplateStats } from './model/lock-view.js';
 import type { Hold, JobRow } from './model/dashboard.types.js';
 
 /** The row of a job, from the runs that the processes remember. */
-export function jobOf({
+export function jobRowOf({
   strategy,
   template,
   runs,
@@ -15,7 +15,7 @@ export function jobOf({
   failures,
   elsewhere,
   steps,
-}: Template): JobRow {
+}: TemplateStats): JobRow {
   return {
     strategy,
     template,
@@ -23,7 +23,7 @@ export function jobOf({
     runs: sum(steps.taken) > MAX_HOLDS ? [] : runs.filter(({ to }) => to < FIFTEEN_MINUTES),
     elsewhere,
     activity: activityOf(steps),
-    last: latest(runs),
+    last: latestRunOf(runs),
     lastSuccess,
     failures,
     ...troubleOf(runs, elsewhere),
@@ -31,19 +31,19 @@ export function jobOf({
 }
 
 /** The row of the job that takes this lock, if there is one. If the job's template has placeholders, only the runs with this key count. */
-export function jobOfLane(
+export function jobRowOfLock(
   { key, strategy, past, holds, activity }: LockView,
-  template?: Template,
+  template?: TemplateStats,
 ): JobRow | undefined {
   if (template?.isJob !== true) return undefined;
-  if (template.template === key) return jobOf(template);
-  const last = latest([...holds, ...past]);
-  const lastSuccess = latest(past.filter(({ outcome }) => outcome === 'succeeded'));
+  if (template.template === key) return jobRowOf(template);
+  const last = latestRunOf([...holds, ...past]);
+  const lastSuccess = latestRunOf(past.filter(({ outcome }) => outcome === 'succeeded'));
   return last && { strategy, template: key, runs: holds, activity, last, lastSuccess, ...troubleOf(past) };
 }
 
 /** The run that is still going, or otherwise the run that ended last. */
-export function latest(runs: readonly Hold[]): Hold | undefined {
+export function latestRunOf(runs: readonly Hold[]): Hold | undefined {
   return runs.reduce<Hold | undefined>(
     (best, run) =>
       best === undefined || run.to < best.to || (run.to === best.to && run.from <= best.from) ? run : best,
@@ -59,7 +59,7 @@ function troubleOf(
   runs: readonly Hold[],
   elsewhere: readonly number[] = [],
 ): Pick<JobRow, 'trouble' | 'failedRun'> {
-  const last = latest(runs.filter(({ to, outcome }) => to > 0 || outcome !== undefined));
+  const last = latestRunOf(runs.filter(({ to, outcome }) => to > 0 || outcome !== undefined));
   if (last?.outcome === undefined || last.outcome === 'succeeded' || elsewhere.some((age) => age < last.to))
     return { trouble: undefined };
   return { trouble: last.outcome, failedRun: last };

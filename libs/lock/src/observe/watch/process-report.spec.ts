@@ -1,7 +1,7 @@
 import type { LockOptions } from '../../contracts/options/lock-options.js';
 import type { LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import { LockTracker } from '../../core/diagnostics/lock-tracker.js';
-import { answerTo } from './process-report.js';
+import { respondTo } from './process-report.js';
 
 function use(calls: LockTracker, key: string, options: LockOptions = {}): void {
   const call = calls.began({
@@ -20,7 +20,7 @@ it('answers about a thousand keys at once, though it remembers fifty thousand ot
   for (let number = 0; number < 200 * 256; number += 1) use(calls, `template-${number % 200}:${number}`);
   const keys = ['template-7:7', ...Array.from({ length: 999 }, (_, number) => `elsewhere:${number}`)];
   const before = process.cpuUsage();
-  const answer = answerTo({ about: 'keys', keys, siblings: false }, calls, 'default');
+  const answer = respondTo({ about: 'keys', keys, siblings: false }, calls, 'default');
   // To look for each key by itself took sixteen seconds, in which the process did nothing else.
   expect(process.cpuUsage(before).user / 1_000).toBeLessThan(4_000);
   expect(answer.keys[0]).toMatchObject({ key: 'template-7:7', template: 'template-7:<…>', past: [{}] });
@@ -33,6 +33,6 @@ it.each(['troubled', 'in use', 'used'] as const)('has a short answer to which ke
   for (let number = 0; number < 20 * 260; number += 1) {
     use(calls, `job${number % 20}:${number}`, { whenBusy: 'skip' });
   }
-  const answer = answerTo({ about: 'summary', which, limit: 40 }, calls, 'default');
+  const answer = respondTo({ about: 'summary', which, limit: 40 }, calls, 'default');
   expect(JSON.stringify(answer).length).toBeLessThan(50_000);
 });

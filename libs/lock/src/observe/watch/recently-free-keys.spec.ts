@@ -1,7 +1,7 @@
 import { ContendedKey } from '../../core/diagnostics/call-history.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import type { LockState } from '../../contracts/lock-strategy.js';
-import { ClearedKeys } from './recently-free-keys.js';
+import { RecentlyFreeKeys } from './recently-free-keys.js';
 
 it('clears only the keys that are free or newly held, without waiters', async () => {
   const store: Record<string, Pick<LockState, 'holders' | 'waiters'>> = {
@@ -13,7 +13,10 @@ it('clears only the keys that are free or newly held, without waiters', async ()
   };
   const inspect = async (keys: readonly string[]) =>
     keys.map((key) => ({ key, held: store[key].holders.length > 0, ...store[key] }));
-  expect([...(await new ClearedKeys().among(Object.keys(store), 10, inspect))]).toEqual(['free', 'new']);
+  expect([...(await new RecentlyFreeKeys().findAmong(Object.keys(store), 10, inspect))]).toEqual([
+    'free',
+    'new',
+  ]);
 });
 
 it('keeps a refusal open after the release of one of several holders', () => {

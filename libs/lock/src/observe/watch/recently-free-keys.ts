@@ -16,7 +16,7 @@ type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefi
  * from one whose holder hangs, and only the store can. The store's response is cached until a holder could have become stuck, so that an
  * open dashboard doesn't query the store every second.
  */
-export class ClearedKeys {
+export class RecentlyFreeKeys {
   /** Until when each key can't be stuck. */
   private readonly until = new Map<string, number>();
 
@@ -25,17 +25,21 @@ export class ClearedKeys {
    *
    * @param tolerated - the lookups stop once more keys than this may be stuck, because an all-clear is impossible then anyway
    */
-  async among(keys: readonly string[], tolerated: number, inspect: Inspect): Promise<ReadonlySet<string>> {
+  async findAmong(
+    keys: readonly string[],
+    tolerated: number,
+    inspect: Inspect,
+  ): Promise<ReadonlySet<string>> {
     const startedAt = performance.now();
     for (const [key, until] of this.until) if (until <= startedAt) this.until.delete(key);
     const unknown = keys.filter((key) => !this.until.has(key));
     let uncleared = 0;
     while (unknown.length > 0 && uncleared <= tolerated && performance.now() - startedAt < MAX_DURATION_MS) {
       const askedAt = performance.now();
-      const seen = await inspect(unknown.slice(0, GROUP_SIZE));
-      if (seen.every((each) => each === undefined)) break;
-      unknown.splice(0, seen.length).forEach((key, place) => {
-        const time = timeUntilStuck(seen[place]);
+      const states = await inspect(unknown.slice(0, GROUP_SIZE));
+      if (states.every((each) => each === undefined)) break;
+      unknown.splice(0, states.length).forEach((key, place) => {
+        const time = timeUntilStuck(states[place]);
         if (time > 0) this.until.set(key, askedAt + time);
         else uncleared += 1;
       });
@@ -48,8 +52,10 @@ export class ClearedKeys {
  * The earliest time, in milliseconds from now, at which a lock could be stuck. It is 0 for a lock with waiters, which may be crowded
  * already.
  */
-function timeUntilStuck(seen: LockState | undefined): number {
-  if (seen === undefined || seen.waiters.length > 0) return 0;
-  const ages = seen.holders.map(({ name, heldFor = Infinity }) => (name === HELD_AT_LEAST ? 0 : heldFor));
+function timeUntilStuck(storeState: LockState | undefined): number {
+  if (storeState === undefined || storeState.waiters.length > 0) return 0;
+  const ages = storeState.holders.map(({ name, heldFor = Infinity }) =>
+    name === HELD_AT_LEAST ? 0 : heldFor,
+  );
   return MIN_STUCK - Math.max(0, ...ages);
 }

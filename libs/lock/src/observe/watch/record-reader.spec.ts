@@ -1,6 +1,6 @@
 import type { JobRecord } from '../../contracts/job-record.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { RecordReader } from './record-reader.js';
+import { JobRecordReader } from './record-reader.js';
 
 const RECORDS = [{ key: 'settle' } as JobRecord];
 
@@ -10,7 +10,7 @@ afterEach(() => jest.restoreAllMocks());
 
 it('shares one read between all viewers for three seconds', async () => {
   const list = jest.fn(() => Promise.resolve(RECORDS));
-  const reader = new RecordReader('Redis', list);
+  const reader = new JobRecordReader('Redis', list);
   expect(await Promise.all([reader.read(), reader.read()])).toMatchObject([
     { records: RECORDS },
     { records: RECORDS },
@@ -27,7 +27,7 @@ it('keeps the last records, and sends no second read, while the store is silent'
   const list = jest
     .fn(() => new Promise<readonly JobRecord[]>(() => undefined))
     .mockResolvedValueOnce(RECORDS);
-  const reader = new RecordReader('Redis', list);
+  const reader = new JobRecordReader('Redis', list);
   await reader.read();
   for (const minutes of [1, 2]) {
     now += 60_000;
@@ -40,7 +40,7 @@ it('keeps the last records, and sends no second read, while the store is silent'
 it.each([LockUnavailableError, LockConfigurationError])(
   'says that jobs are missing, without the message of %p',
   async (Failure) => {
-    const { limitation } = await new RecordReader('Redis', () =>
+    const { limitation } = await new JobRecordReader('Redis', () =>
       Promise.reject(new Failure('user ann')),
     ).read();
     expect(limitation).toContain('Jobs may be missing here.');

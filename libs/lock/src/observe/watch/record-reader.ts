@@ -19,9 +19,9 @@ export interface Records {
 }
 
 /** Reads and caches the job records of one store for the dashboard. It reads only on request, and never runs two reads at once. */
-export class RecordReader {
-  private known: { readonly records: readonly JobRecord[]; readonly at: number } | undefined;
-  private isRefused = false;
+export class JobRecordReader {
+  private cached: { readonly records: readonly JobRecord[]; readonly at: number } | undefined;
+  private isMisconfigured = false;
   private nextReadAt = -Infinity;
   /** Resolves when the last read has ended, or has taken too long. */
   private waiting: Promise<void> | undefined;
@@ -38,28 +38,28 @@ export class RecordReader {
     }
     await this.waiting;
     return {
-      records: this.known?.records ?? [],
+      records: this.cached?.records ?? [],
       limitation: this.limitation(),
-      isPending: this.known === undefined && !this.isRefused,
+      isPending: this.cached === undefined && !this.isMisconfigured,
     };
   }
 
   private async refresh(): Promise<void> {
     this.nextReadAt = Infinity;
     try {
-      this.known = { records: await this.list(), at: performance.now() };
-      this.isRefused = false;
+      this.cached = { records: await this.list(), at: performance.now() };
+      this.isMisconfigured = false;
     } catch (error) {
-      this.isRefused = error instanceof LockConfigurationError;
+      this.isMisconfigured = error instanceof LockConfigurationError;
     }
     this.nextReadAt = performance.now() + MIN_PAUSE_MS;
   }
 
   private limitation(): string | undefined {
-    const { known, storeName } = this;
+    const { cached: known, storeName } = this;
     const age = performance.now() - (known?.at ?? -Infinity);
     if (age < MAX_AGE_MS) return undefined;
-    const cause = this.isRefused
+    const cause = this.isMisconfigured
       ? `${storeName} refuses to read the records of jobs: a table or a right may be missing.`
       : `${storeName} has not sent the records of jobs.`;
     return `${cause} ${known === undefined ? 'Jobs may be missing here.' : `The records shown were read ${ago(age)}.`}`;

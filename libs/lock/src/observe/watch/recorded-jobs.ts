@@ -6,8 +6,8 @@ import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
 import { storedForms } from '../../contracts/keys/stored-key.js';
 import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
 import { errorText } from '../../core/diagnostics/error-summary.js';
-import { jobOf, jobOfLane, latest } from './job-rows.js';
-import type { LockView, Template } from './model/lock-view.js';
+import { jobRowOf, jobRowOfLock, latestRunOf } from './job-rows.js';
+import type { LockView, TemplateStats } from './model/lock-view.js';
 import type { Hold, JobRow } from './model/dashboard.types.js';
 import type { ClusterSnapshot } from './cluster-snapshot.js';
 import { withPid } from './model/formatting.js';
@@ -30,8 +30,11 @@ export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[
 }
 
 /** The jobs of all strategies. */
-export function allJobs(surveys: readonly ClusterSnapshot[], jobs: readonly ListedJob[]): readonly JobRow[] {
-  const rows = surveys.flatMap((survey) => rowsOf(survey, jobs));
+export function allJobs(
+  snapshots: readonly ClusterSnapshot[],
+  jobs: readonly ListedJob[],
+): readonly JobRow[] {
+  const rows = snapshots.flatMap((snapshot) => rowsOf(snapshot, jobs));
   // Strategies with the same store return the same records. Keep one row per record, and prefer the strategy that has the job's history.
   const byRecord = new Map<unknown, JobRow>();
   for (const { row, id } of rows) {
@@ -42,34 +45,34 @@ export function allJobs(surveys: readonly ClusterSnapshot[], jobs: readonly List
 
 /** The jobs that take one lock. */
 export function jobsOfLock(
-  survey: ClusterSnapshot,
-  lane: LockView,
+  snapshot: ClusterSnapshot,
+  view: LockView,
   jobs: readonly ListedJob[],
 ): readonly JobRow[] {
-  const remembered = jobOfLane(lane, survey.templates.get(lane.template ?? lane.key));
+  const remembered = jobRowOfLock(view, snapshot.templates.get(view.template ?? view.key));
   // A record has its job's keys as they were typed, joined by spaces. A single key may contain spaces too, so try the whole text and its
   // parts.
   const takesLock = (key: string): boolean =>
-    [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(lane.key);
-  const own = jobs.filter(({ strategy, key }) => strategy === survey.strategy && takesLock(key));
+    [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(view.key);
+  const own = jobs.filter(({ strategy, key }) => strategy === snapshot.strategy && takesLock(key));
   if (own.length === 0) return remembered === undefined ? [] : [remembered];
-  return own.map((job) => joined(job, remembered, survey, jobs));
+  return own.map((job) => mergeWithRecord(job, remembered, snapshot, jobs));
 }
 
 function rowsOf(
-  survey: ClusterSnapshot,
+  snapshot: ClusterSnapshot,
   jobs: readonly ListedJob[],
 ): readonly { row: JobRow; id: unknown }[] {
-  const templates = [...survey.templates.values()].filter(({ isJob }) => isJob);
+  const templates = [...snapshot.templates.values()].filter(({ isJob }) => isJob);
   const others = new Set(templates);
   const rows = jobs
-    .filter(({ strategy }) => strategy === survey.strategy)
+    .filter(({ strategy }) => strategy === snapshot.strategy)
     .map((job) => {
       const template = templateOf(job, templates);
       if (template !== undefined) others.delete(template);
-      return { row: joined(job, template && jobOf(template), survey, jobs), id: idOf(job) };
+      return { row: mergeWithRecord(job, template && jobRowOf(template), snapshot, jobs), id: idOf(job) };
     });
-  return [...rows, ...[...others].map((template) => ({ row: jobOf(template), id: template }))];
+  return [...rows, ...[...others].map((template) => ({ row: jobRowOf(template), id: template }))];
 }
 
 function idOf({ strategy: _, ...job }: ListedJob): string {
@@ -77,17 +80,20 @@ function idOf({ strategy: _, ...job }: ListedJob): string {
 }
 
 /** Finds the template of a job. A template with placeholders doesn't equal the job's key, so it is found by the job's method. */
-function templateOf({ key, label }: ListedJob, templates: readonly Template[]): Template | undefined {
+function templateOf(
+  { key, label }: ListedJob,
+  templates: readonly TemplateStats[],
+): TemplateStats | undefined {
   return (
     templates.find(({ template }) => template === key) ??
     templates.find((each) => [each, ...each.runs].some((call) => call.label === label))
   );
 }
 
-function joined(
+function mergeWithRecord(
   job: ListedJob,
   remembered: JobRow | undefined,
-  survey: ClusterSnapshot,
+  snapshot: ClusterSnapshot,
   all: readonly ListedJob[],
 ): JobRow {
   const { key, label, strategy, schedule } = job;
@@ -108,7 +114,7 @@ function joined(
 
   const { status, lastRun, nextDueAt, isStopped } = job;
   const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
-    (run) => run && holdOf(run, label, serverOf(run.server, survey, all)),
+    (run) => run && holdOf(run, label, serverOf(run.server, snapshot, all)),
   );
   // A job with too many runs is drawn as activity columns. Adding the record's run would replace those columns with a single bar.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
@@ -123,7 +129,7 @@ function joined(
           lastRun?.outcome === 'running' ? failedRun : undefined,
           last?.outcome === 'succeeded' ? undefined : lastSuccess,
         ]),
-    last: status === 'fine' ? latest([...unrecorded, ...(last === undefined ? [] : [last])]) : last,
+    last: status === 'fine' ? latestRunOf([...unrecorded, ...(last === undefined ? [] : [last])]) : last,
     lastSuccess,
     trouble: status === 'fine' ? undefined : status,
     failedRun,

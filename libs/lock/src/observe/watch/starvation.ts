@@ -3,7 +3,7 @@ import type { CallSpec } from '../../core/call/call-spec.js';
 import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
 import type { PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 import type { StarvationCounts } from './model/peer-protocol.js';
-import { MIN_CROWDED } from './model/trouble-ranking.js';
+import { MIN_CROWDED_MS } from './model/trouble-ranking.js';
 
 /**
  * Describes a process whose connection pool is mostly used up by slow locked calls. Calls for other keys then wait or fail, or soon will.
@@ -25,7 +25,7 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   const victims = new Set<string>();
   // Failures since the last granted lock count however old they are, because the next call would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
-  for (const { facts, history: own } of calls.waiting.before(now - MIN_CROWDED)) {
+  for (const { facts, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
     const { key } = facts.event;
     if (own !== history || causes.has(key)) continue;
     if (!victims.has(key) && strategy?.lacksConnection?.(key) !== true) continue;
@@ -46,7 +46,7 @@ function slowCallsOf(
   /** A call with several keys has one connection for all of them. */
   const counted = new Set<CallSpec>();
   let strategy: PooledStrategy | undefined;
-  for (const call of calls.holding.before(now - MIN_CROWDED)) {
+  for (const call of calls.holding.before(now - MIN_CROWDED_MS)) {
     const transaction = call.lease?.transaction;
     if (call.history !== history || transaction === undefined || transaction.isForeign || call.isLost)
       continue;
@@ -60,7 +60,7 @@ function slowCallsOf(
     if (own !== history || pooled.waitsWithConnection === undefined) return;
     // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
-    const isSlow = now - startedAt > MIN_CROWDED || now - refusedAt < RECENT;
+    const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT;
     if (!isSlow || causes.has(key) || counted.has(facts.call) || !pooled.waitsWithConnection(key)) return;
     causes.set(key, 'awaited');
     counted.add(facts.call);

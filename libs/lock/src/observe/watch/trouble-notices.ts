@@ -8,14 +8,14 @@ import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
 import type { LockState } from '../../contracts/lock-strategy.js';
 import { LEADER, usualDuration } from '../../core/diagnostics/call-history.js';
 import type { CallList, TrackedLock, LockTracker } from '../../core/diagnostics/lock-tracker.js';
-import { LOST, MAY_BE_STUCK, WANTED, weightOfHold } from './key-ranking.js';
+import { LOST_WEIGHT, MAY_BE_STUCK_WEIGHT, WANTED_WEIGHT, weightOfHold } from './key-ranking.js';
 import { callMatcher } from './model/key-search.js';
 import { sum } from './model/lock-view.js';
 import { isLeader, ProcessReport } from './process-report.js';
 import {
-  isLike,
-  KEYS_ANSWER,
-  parse,
+  matchesShape,
+  SAMPLE_KEYS_ANSWER,
+  tryParseJson,
   type AgedCall,
   type KeyReport,
   type KeysAnswer,
@@ -108,18 +108,21 @@ export function postersOf(
 ): readonly KeysAnswer[] {
   const byProcess = new Map<string, KeysAnswer[]>();
   for (const { text, age } of posted) {
-    const answer = parse(text);
-    if (!isLike(answer, KEYS_ANSWER) || answer.application === own?.application) continue;
+    const answer = tryParseJson(text);
+    if (!matchesShape(answer, SAMPLE_KEYS_ANSWER) || answer.application === own?.application) continue;
     if (others.includes(answer.strategy ?? '')) continue;
     byProcess
       .getOrInsert(answer.application, [])
-      .push({ ...answer, keys: answer.keys.map((report) => aged(report, age)) });
+      .push({ ...answer, keys: answer.keys.map((report) => addAge(report, age)) });
   }
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
 }
 
 /** Builds the response that a process would have given to a query, as far as its notices tell. */
-export function answerFrom({ keys, ...process }: KeysAnswer, question: Question): Summary | KeysAnswer {
+export function responseFromNotices(
+  { keys, ...process }: KeysAnswer,
+  question: Question,
+): Summary | KeysAnswer {
   if (question.about === 'keys')
     return { ...process, keys: keys.filter(({ key }) => question.keys.includes(key)) };
   const matches = callMatcher(question.search ?? '', process);
@@ -169,13 +172,14 @@ export function stateFrom(posters: readonly KeysAnswer[], key: string): LockStat
 }
 
 function weightOf({ holders, waiters, turnedAway, lost, starves, waiterStarves }: KeyReport): number {
-  if ((lost ?? starves ?? waiterStarves) !== undefined || holders.some(({ isLost }) => isLost)) return LOST;
-  if (waiters.at(0)?.label === LEADER) return MAY_BE_STUCK;
-  if (waiters.length + turnedAway.length > 0) return WANTED + (waiters.at(0)?.waited ?? 0);
+  if ((lost ?? starves ?? waiterStarves) !== undefined || holders.some(({ isLost }) => isLost))
+    return LOST_WEIGHT;
+  if (waiters.at(0)?.label === LEADER) return MAY_BE_STUCK_WEIGHT;
+  if (waiters.length + turnedAway.length > 0) return WANTED_WEIGHT + (waiters.at(0)?.waited ?? 0);
   return weightOfHold(holders.at(0)?.held ?? 0);
 }
 
-function aged(report: KeyReport, age: number): KeyReport {
+function addAge(report: KeyReport, age: number): KeyReport {
   const older = (call: AgedCall): AgedCall => ({ ...call, from: call.from + age, to: call.to + age });
   return {
     ...report,

@@ -12,28 +12,28 @@ import { count, duration } from '../../watch/model/formatting.js';
 const STEP = 10_000;
 const STEPS = 90;
 /** The possible lengths of the time axis, in milliseconds. Each divides into three round parts, for the labels. */
-const AXES = [60_000, 3 * 60_000, 6 * 60_000, STEP * STEPS];
+const AXIS_LENGTHS_MS = [60_000, 3 * 60_000, 6 * 60_000, STEP * STEPS];
 
 /** The current length of the time axis in milliseconds, which all drawings on the page share. */
 let axis = STEP * STEPS;
 
 /** Selects the shortest time axis that covers this age, so that a process's first minute fills the whole width. */
 export function fitAxis(age = Infinity): void {
-  axis = AXES.find((length) => length >= age) ?? STEP * STEPS;
+  axis = AXIS_LENGTHS_MS.find((length) => length >= age) ?? STEP * STEPS;
 }
 
 export function heading(text: string): TemplateResult {
   return html`<h2 class="row head"><span class="name">${text}</span></h2>`;
 }
 
-export function fact(name: string, value: unknown): TemplateResult {
+export function definitionItem(name: string, value: unknown): TemplateResult {
   return html`<div>
     <dt>${name}</dt>
     <dd>${value}</dd>
   </div>`;
 }
 
-export function more(amount: number): TemplateResult | typeof nothing {
+export function moreRow(amount: number): TemplateResult | typeof nothing {
   if (amount <= 0) return nothing;
   return html`<div class="row head"><span class="name">and ${amount.toLocaleString('en')} more</span></div>`;
 }
@@ -85,17 +85,17 @@ export function outlines(ages: readonly number[]): readonly unknown[] {
     .filter((age) => age <= axis)
     .map(
       (age) =>
-        svg`<rect class="free" x="${place(age)}%" transform="translate(-4.5)" y="10.5" width="4" height="11" rx="1"></rect>`,
+        svg`<rect class="free" x="${positionOf(age)}%" transform="translate(-4.5)" y="10.5" width="4" height="11" rx="1"></rect>`,
     );
 }
 
 /** Wraps a drawing in the cell of a row that spans the time axis. */
-export function time(drawing: unknown, height = 32): TemplateResult {
+export function timelineCell(drawing: unknown, height = 32): TemplateResult {
   return html`<span class="time"><svg height=${height} aria-hidden="true">${drawing}</svg></span>`;
 }
 
 /** The position of an age on the time axis, in percent from the left. */
-export function place(age: number): number {
+export function positionOf(age: number): number {
   return round(100 - (Math.min(Math.max(age, 0), axis) / axis) * 100);
 }
 
@@ -117,8 +117,8 @@ export function classOf({ outcome = 'succeeded' }: Hold, usual: string): string 
 /** Draws a period of time as a bar. Even a very short period is drawn wide enough to be seen. */
 export function bar({ from, to }: Span, options: BarOptions): SVGTemplateResult | typeof nothing {
   if (to > axis) return nothing;
-  const start = place(from);
-  const width = Math.max(round(place(to) - start), 0.25);
+  const start = positionOf(from);
+  const width = Math.max(round(positionOf(to) - start), 0.25);
   // A bar that was widened grows to the left, so that a current hold still ends at the line for now.
   const left = Math.min(start, 100 - width);
   const fill = options.class === 'hatched' ? 'url(#hatched)' : nothing;
@@ -136,7 +136,7 @@ export function waits(ages: readonly number[], height: number): readonly unknown
   const thickness = Math.max(Math.min(3, pitch * 0.75), 0.5);
   const top = (height - pitch * (ages.length - 1) - thickness) / 2;
   return ages.map((age, row) => {
-    const start = place(age);
+    const start = positionOf(age);
     return svg`<rect class="wait" x="${start}%" y=${round(top + row * pitch)} width="${Math.max(round(100 - start), 0.3)}%" height=${round(thickness)}></rect>`;
   });
 }
@@ -149,7 +149,8 @@ export function marks(
   return ages
     .filter((age) => age <= axis)
     .map(
-      (age) => svg`<rect class=${className} x="${place(age)}%" y=${top} width="2.5" height=${height}></rect>`,
+      (age) =>
+        svg`<rect class=${className} x="${positionOf(age)}%" y=${top} width="2.5" height=${height}></rect>`,
     );
 }
 
@@ -200,7 +201,7 @@ export function handOffs(
   const shown = holds.filter(({ to }) => to <= axis);
   const curves = shown.slice(1).map((next, index) => {
     const hold = shown[index] ?? next;
-    const [from, to] = [place(hold.to), place(next.from)];
+    const [from, to] = [positionOf(hold.to), positionOf(next.from)];
     const bend = round((from + to) / 2);
     return `M${from} ${middle(hold)}C${bend} ${middle(hold)} ${bend} ${middle(next)} ${to} ${middle(next)}`;
   });
@@ -210,8 +211,8 @@ export function handOffs(
 }
 
 /** More waiters than this are drawn as smaller icons in two rows, with their number beside them. */
-const MAX_LARGE = 4;
-const MAX_SMALL = 32;
+const MAX_LARGE_ICONS = 4;
+const MAX_SMALL_ICONS = 32;
 
 /** The SVG path of a person's head and shoulders, 11 by 15 pixels. */
 const FIGURE =
@@ -220,7 +221,7 @@ const FIGURE =
 /** Draws waiters as a queue of people to the right of the time axis. With another `className`, it draws a holder. */
 export function peopleOf(waiting: number, className = 'wait'): TemplateResult | typeof nothing {
   if (waiting === 0) return nothing;
-  if (waiting > MAX_LARGE) return crowdOf(waiting);
+  if (waiting > MAX_LARGE_ICONS) return crowdOf(waiting);
   const figures = Array.from({ length: waiting }, (_, index) => figure(index * 13, 0, 1));
   return html`<span class="people">
     <svg class=${className} width=${waiting * 13} height="15" aria-hidden="true">${figures}</svg>
@@ -229,7 +230,7 @@ export function peopleOf(waiting: number, className = 'wait'): TemplateResult | 
 }
 
 function crowdOf(waiting: number): TemplateResult {
-  const shown = Math.min(waiting, MAX_SMALL);
+  const shown = Math.min(waiting, MAX_SMALL_ICONS);
   const front = Math.ceil(shown / 2);
   const figures = Array.from({ length: shown }, (_, index) =>
     index < front ? figure(index * 8, 0, 0.6) : figure((index - front) * 8 + 3, 11, 0.6),

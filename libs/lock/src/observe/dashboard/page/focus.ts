@@ -4,7 +4,7 @@
  *
  * @param left - the URL of the lock whose page the visitor has just left. The link to that lock gets the focus.
  */
-export function keepingFocus(draw: () => void, left?: string): void {
+export function drawKeepingFocus(draw: () => void, left?: string): void {
   const before = document.activeElement;
   draw();
   if (before === document.body || document.activeElement !== document.body) return;

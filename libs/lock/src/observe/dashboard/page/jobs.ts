@@ -1,14 +1,14 @@
 import { html, nothing, type TemplateResult } from 'lit-html';
-import type { Hold, JobRow, LockLane } from '../../watch/model/dashboard.types.js';
+import type { Hold, JobRow, LockRow } from '../../watch/model/dashboard.types.js';
 import {
   duration,
   lastTime,
   logTime,
   nextTime,
-  stateOfJob,
+  jobHeadlineOf,
   type Headline,
 } from '../../watch/model/formatting.js';
-import { bar, classOf, fact, marks, outlines, time, usualActivity } from './drawing.js';
+import { bar, classOf, definitionItem, marks, outlines, timelineCell, usualActivity } from './drawing.js';
 
 /*
  * Renders jobs, in the overview and on the page of their lock: whether the last run succeeded, and if not, which run last did.
@@ -39,7 +39,7 @@ export function jobRow(job: JobRow, name: TemplateResult, now: number): Template
     <span class="name"
       >${name}${schedule === undefined ? nothing : html`<span class="schedule" title=${schedule}>${schedule}</span>`}</span
     >
-    ${time([drawing, outlines(elsewhere)])}
+    ${timelineCell([drawing, outlines(elsewhere)])}
     <span class="who"
       ><span>${first}</span> ${others.map((line) => html`<span class="second">${line}</span>`)}</span
     >
@@ -88,9 +88,9 @@ function nextRunOf({ last, failedRun }: JobRow): string | undefined {
 /** The headline of a job's page. Undefined if the state of the job's lock is more informative. */
 export function jobHeadline(
   jobs: readonly JobRow[],
-  { key, trouble, holders }: LockLane,
+  { key, trouble, holders }: LockRow,
 ): Headline | undefined {
-  const [troubled] = jobs.flatMap((job) => stateOfJob(job) ?? []);
+  const [troubled] = jobs.flatMap((job) => jobHeadlineOf(job) ?? []);
   if (troubled !== undefined || trouble !== undefined) return troubled;
   const states = new Set(jobs.map(calmStateOf));
   const [first] = states.size === 1 && holders.length === 0 ? states : [];
@@ -107,20 +107,21 @@ function calmStateOf(job: JobRow): string | undefined {
 }
 
 /** Renders the information of a job's row as a list, for the page of the job's lock. */
-export function jobFacts(job: JobRow, now: number): TemplateResult {
+export function jobDetails(job: JobRow, now: number): TemplateResult {
   return html`<dl aria-label="Job">
-    ${fact('Last run', lastRunOf(job, now))} ${factsOf(job, now).map(([name, value]) => fact(name, value))}
+    ${definitionItem('Last run', lastRunOf(job, now))}
+    ${detailsOf(job, now).map(([name, value]) => definitionItem(name, value))}
   </dl>`;
 }
 
 /** The same information as {@link jobDetails}, as lines of plain text for the button "Copy as text". */
 export function jobText(job: JobRow, now: number): readonly string[] {
-  return [['Last run', lastRunWords(job, now).join(' ').trim()], ...factsOf(job, now)].map((each) =>
+  return [['Last run', lastRunWords(job, now).join(' ').trim()], ...detailsOf(job, now)].map((each) =>
     each.join(': '),
   );
 }
 
-function factsOf(job: JobRow, now: number): readonly (readonly [name: string, value: string])[] {
+function detailsOf(job: JobRow, now: number): readonly (readonly [name: string, value: string])[] {
   const { lastSuccess, failedRun, label, schedule } = job;
   const facts = {
     Threw: failedRun?.error,

@@ -1,6 +1,6 @@
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
 import type { ListedHolder, ListedWaiter } from '../../../contracts/lock-list.js';
-import type { LockLane, LockPicture } from '../../watch/model/dashboard.types.js';
+import type { LockRow, LockDetails } from '../../watch/model/dashboard.types.js';
 import {
   callerOf,
   callText,
@@ -15,7 +15,7 @@ import {
   sentences,
   serverOf,
   starvationText,
-  stateOf,
+  lockHeadlineOf,
   wasReleased,
   type Headline,
 } from '../../watch/model/formatting.js';
@@ -25,18 +25,18 @@ import {
   axisLabels,
   bar,
   classOf,
-  fact,
+  definitionItem,
   handOffs,
   heading,
   marks,
-  more,
+  moreRow,
   peopleOf,
-  place,
-  time,
+  positionOf,
+  timelineCell,
   waitOf,
   waits,
 } from './drawing.js';
-import { jobFacts, jobHeadline, jobText } from './jobs.js';
+import { jobDetails, jobHeadline, jobText } from './jobs.js';
 import type { Actions, PageState } from './state.js';
 
 /*
@@ -45,14 +45,14 @@ import type { Actions, PageState } from './state.js';
  */
 
 /** The height of a row in pixels. */
-const PITCH = 28;
+const ROW_HEIGHT = 28;
 
 /** The headline of a lock's page. If a job takes the lock, the headline is about the job, unless the lock itself is stuck or lost. */
-export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockPicture): Headline {
+export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockDetails): Headline {
   const state: Headline =
     mayBeHeld === true && lane.trouble === undefined
       ? { mood: 'waiting', answer: `${lane.key} is not held by this server`, rest: '' }
-      : stateOf(lane);
+      : lockHeadlineOf(lane);
   const isNews = isUrgent(lane) && !wasReleased(lane);
   const headline = (isNews ? undefined : jobHeadline(jobs, lane)) ?? state;
   const starvation = starvationText(lane);
@@ -62,33 +62,34 @@ export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockPicture): Headl
 }
 
 export function lockIntroduction(
-  picture: LockPicture,
+  details: LockDetails,
   headline: TemplateResult,
   actions: Actions,
   { lockAt: now = 0, releasedToken }: PageState,
 ): TemplateResult {
-  const { lane, jobs = [], store } = picture;
+  const { lane, jobs = [], store } = details;
   const [holder] = lane.holders;
   // After a release, the server may still report the old holder, if that call's process is dead or can't be queried. So once the visitor
   // has released, offer the button again only for another holder that is stuck.
   const mayRelease =
-    picture.mayRelease &&
+    details.mayRelease &&
     (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
   // Without a response from the store, the page can't know whether a call holds the lock, so it says nothing about a holder.
-  if (holder === undefined && (!store.isAvailable || picture.mayBeHeld === true))
-    return html`${headline}${jobs.map((job) => jobFacts(job, now))}`;
+  if (holder === undefined && (!store.isAvailable || details.mayBeHeld === true))
+    return html`${headline}${jobs.map((job) => jobDetails(job, now))}`;
   return html`
     <div class="introduction">
       <div>
         ${headline}
         ${holder === undefined && jobs.length > 0 ? nothing : html`<p>${holderSentence(lane)}</p>`}
         ${lane.isUnreported === true ? unreportedSentence(holder) : nothing}
-        ${picture.mayRelease || !isHolderStuck(lane) ? nothing : nextStep(picture)}
+        ${details.mayRelease || !isHolderStuck(lane) ? nothing : nextStep(details)}
       </div>
-      <button @click=${() => actions.copy(lockText(picture, now))}>Copy as text</button>
+      <button @click=${() => actions.copy(lockText(details, now))}>Copy as text</button>
       ${mayRelease && holder !== undefined ? html`<button @click=${actions.askRelease}>Release…</button>` : nothing}
     </div>
-    ${jobs.map((job) => jobFacts(job, now))} ${holder === undefined ? nothing : facts(holder, actions, now)}
+    ${jobs.map((job) => jobDetails(job, now))}
+    ${holder === undefined ? nothing : holderDetails(holder, actions, now)}
   `;
 }
 
@@ -100,14 +101,14 @@ function unreportedSentence(holder: ListedHolder | undefined): TemplateResult {
 }
 
 /** Tells the visitor how to release a stuck lock if the page has no release button. */
-function nextStep({ lane, releasedBy }: LockPicture): TemplateResult | typeof nothing {
+function nextStep({ lane, releasedBy }: LockDetails): TemplateResult | typeof nothing {
   if (releasedBy === undefined) return nothing;
   const step =
     releasedBy === 'command' ? 'npx nestjs-distributed-lock release' : 'LockService.forceRelease()';
   return html`<p>To release it, use <code>${step}</code> with the key <code>${lane.key}</code>.</p>`;
 }
 
-function holderSentence({ trouble, holders, holds, usualHold }: LockLane): TemplateResult {
+function holderSentence({ trouble, holders, holds, usualHold }: LockRow): TemplateResult {
   const [holder] = holders;
   const usually = usualHold === undefined ? '' : ` It usually takes ${duration(usualHold)}.`;
   if (holder === undefined) return html`It has no holder.${usually}`;
@@ -136,40 +137,40 @@ function healthOf({ process, remaining }: ListedHolder): string {
   return remaining === undefined ? 'The process is alive.' : 'The process is alive: it renews its lease.';
 }
 
-function facts(holder: ListedHolder, { copy }: Actions, now: number): TemplateResult {
+function holderDetails(holder: ListedHolder, { copy }: Actions, now: number): TemplateResult {
   const { trace, process, held, token } = holder;
   const limit = limitText(holder);
   const traceButton = (id: string) =>
     html`<button class="trace" title="Copy" @click=${() => copy(id)}><code>${id}</code></button>`;
   return html`<dl>
-    ${trace === undefined ? nothing : fact('Trace', traceButton(trace))}
-    ${process.pid === 0 ? nothing : fact('Process', `${process.pid} on ${process.host}`)}
-    ${held === undefined ? nothing : fact('Held since', clock(now - held))}
-    ${token === undefined ? nothing : fact('Fencing token', token)}
-    ${limit === '' ? nothing : fact('Limit', limit)}
+    ${trace === undefined ? nothing : definitionItem('Trace', traceButton(trace))}
+    ${process.pid === 0 ? nothing : definitionItem('Process', `${process.pid} on ${process.host}`)}
+    ${held === undefined ? nothing : definitionItem('Held since', clock(now - held))}
+    ${token === undefined ? nothing : definitionItem('Fencing token', token)}
+    ${limit === '' ? nothing : definitionItem('Limit', limit)}
   </dl>`;
 }
 
 /** Whether the lock belongs to a job, and has nothing to draw on the time axis. */
-export function isIdleJob({ jobs = [], lane, siblings }: LockPicture): boolean {
+export function isIdleJob({ jobs = [], lane, siblings }: LockDetails): boolean {
   const { holders, waiters, holds, activity: steps } = lane;
-  const hasHolds = holds.some(({ to }) => place(to) > 0) || steps.taken.some((taken) => taken > 0);
+  const hasHolds = holds.some(({ to }) => positionOf(to) > 0) || steps.taken.some((taken) => taken > 0);
   return jobs.length > 0 && !hasHolds && holders.length + waiters.length + siblings.length === 0;
 }
 
-export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockPicture): TemplateResult {
+export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockDetails): TemplateResult {
   const turnedAway = lane.waiters.filter(({ turnedAwayCount }) => turnedAwayCount > 0);
   const hasWaiters = queue.length > 0 || turnedAway.length > 0;
   return html`<section class="card single" aria-label="One lock">
     ${AXIS_LINES}
     <div class="row axis"><span class="name">Holders</span>${axisLabels()}<b class="who">Now</b></div>
     ${lane.holds.length === 0 ? crowdedRow(lane, coverage === undefined ? 'all servers' : 'this server') : holderRows(lane)}
-    ${hasWaiters ? heading('Waiters') : nothing} ${queue.map(queueRow)} ${more(moreQueued)}
+    ${hasWaiters ? heading('Waiters') : nothing} ${queue.map(queueRow)} ${moreRow(moreQueued)}
     ${turnedAway.map(
       ({ label, turnedAway: ages, turnedAwayCount }) =>
         html`<div class="row queued">
           <span class="name second">Turned away</span
-          >${time(marks(ages, { top: 9, height: 10, class: 'wait' }), PITCH)}
+          >${timelineCell(marks(ages, { top: 9, height: 10, class: 'wait' }), ROW_HEIGHT)}
           <span class="who"
             ><b class="figure">${turnedAwayCount.toLocaleString('en')}</b
             ><span class="phone second">turned away</span
@@ -182,9 +183,9 @@ export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockPi
       ({ key, holds, usualHold }) =>
         html`<div class="row sibling">
           <span class="name" title=${key}>${ownPart(key, lane.template)}</span>
-          ${time(
+          ${timelineCell(
             holds.map((hold) => bar(hold, { top: 8, height: 12, class: classOf(hold, 'usual') })),
-            PITCH,
+            ROW_HEIGHT,
           )}
           <span class="who second">usually ${duration(usualHold)}</span>
         </div>`,
@@ -199,11 +200,11 @@ function ownPart(key: string, template = ''): string {
 }
 
 /** Draws a row for each server, with the server's past holds and current holders. */
-function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
+function holderRows({ holds, holders, trouble }: LockRow): TemplateResult {
   const names = holds.map(({ host, server = host }) => server);
   const servers = [...new Set([...names, ...holders.map(({ process }) => serverOf(process))])].sort();
   const drawings = servers.map((server, row) => {
-    const top = row * PITCH + 4;
+    const top = row * ROW_HEIGHT + 4;
     return holds
       .filter((_, index) => names[index] === server)
       .map((hold) => {
@@ -211,15 +212,15 @@ function holderRows({ holds, holders, trouble }: LockLane): TemplateResult {
         const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : classOf(hold, 'hold') });
         // Shorter holds have no room for a label.
         const label =
-          hold.to === 0 && place(hold.from) < 67
-            ? svg`<text x="${place(hold.from)}%" dx="8" y=${top + 14}>${hold.label}</text>`
+          hold.to === 0 && positionOf(hold.from) < 67
+            ? svg`<text x="${positionOf(hold.from)}%" dx="8" y=${top + 14}>${hold.label}</text>`
             : nothing;
         return [drawn, label];
       });
   });
   return html`<div class="row hosts">
     <span class="name">${servers.map(serverName)}</span>
-    ${time([handOffs(holds, servers, PITCH), drawings], servers.length * PITCH)}
+    ${timelineCell([handOffs(holds, servers, ROW_HEIGHT), drawings], servers.length * ROW_HEIGHT)}
     <span class="who">
       ${servers.map((server) => html`<span>${holders.filter(({ process }) => serverOf(process) === server).map((holder) => holderNow(holder, trouble))}</span>`)}
     </span>
@@ -232,7 +233,7 @@ function serverName(server: string): TemplateResult {
 }
 
 /** Describes a current holder and the health of its process. Each upstroke of the sawtooth icon stands for a renewal of the lease. */
-function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane['trouble']): TemplateResult {
+function holderNow({ held, process, remaining }: ListedHolder, trouble: LockRow['trouble']): TemplateResult {
   const age = html`<b class=${isHolderStuck({ trouble }) ? 'stuck-text' : ''}
     >${held === undefined ? 'held' : duration(held)}</b
   >`;
@@ -252,10 +253,10 @@ function holderNow({ held, process, remaining }: ListedHolder, trouble: LockLane
 }
 
 /** In place of {@link holderRows}, when there are too many holds to tell them apart. */
-function crowdedRow({ activity: steps, usualHold }: LockLane, servers: string): TemplateResult {
+function crowdedRow({ activity: steps, usualHold }: LockRow, servers: string): TemplateResult {
   return html`<div class="row sibling">
     <span class="name">${servers}</span>
-    ${time(activity(steps, { height: 52, line: 25.5, above: 20, below: 19, class: 'hold' }), 52)}
+    ${timelineCell(activity(steps, { height: 52, line: 25.5, above: 20, below: 19, class: 'hold' }), 52)}
     <span class="who second"
       >${usualHold === undefined ? nothing : `usually held ${duration(usualHold)}`}</span
     >
@@ -270,7 +271,8 @@ function queueRow(waiter: ListedWaiter, place: number): TemplateResult {
     ...holds.map(({ key, waiting }) => `holds ${key}${waiting === 0 ? '' : `, ${waiting} wait`}`),
   ].join('; ');
   return html`<div class="row queued">
-    <span class="name second">${serverName(serverOf(process))}</span>${time(waits([waited], PITCH), PITCH)}
+    <span class="name second">${serverName(serverOf(process))}</span
+    >${timelineCell(waits([waited], ROW_HEIGHT), ROW_HEIGHT)}
     <span class="who">
       ${peopleOf(1)}<span class="second">${place + 1}</span>
       <span class="label">${callerOf(waiter)} <span class="also">${also}</span></span>
@@ -284,7 +286,7 @@ function queueRow(waiter: ListedWaiter, place: number): TemplateResult {
 /** The dialog that asks for confirmation before a release, because the holder may still be running. */
 export function releaseDialog(
   { lock, isReleasing }: PageState,
-  { keep, release }: Actions,
+  { cancelRelease: keep, release }: Actions,
 ): TemplateResult | typeof nothing {
   if (!isReleasing || lock === undefined || lock === 'gone') return nothing;
   const [holder] = lock.lane.holders;
@@ -315,8 +317,8 @@ export function releaseDialog(
 }
 
 /** The lock's state as plain text, for the button "Copy as text". */
-export function lockText(picture: LockPicture, now: number): string {
-  const { lane, jobs = [], queue, moreQueued } = picture;
+export function lockText(details: LockDetails, now: number): string {
+  const { lane, jobs = [], queue, moreQueued } = details;
   const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;
   const holders = lane.holders.map((holder) => {
     const { process, held, trace, token } = holder;
@@ -332,12 +334,12 @@ export function lockText(picture: LockPicture, now: number): string {
   const waiters = queue.map(
     (waiter, place) => `${place + 1}. ${callText(waiter)}, ${duration(waiter.waited)}`,
   );
-  const { answer, rest } = lockHeadline(picture);
+  const { answer, rest } = lockHeadline(details);
   return [
     rest === '' ? `${answer}.` : `${answer} ${rest}`,
     ...jobs.flatMap((job) => jobText(job, now)),
     ...holders,
-    ...(waiters.length === 0 ? [`No call waits${scopeText(picture.coverage)}.`] : ['Waiting:', ...waiters]),
+    ...(waiters.length === 0 ? [`No call waits${scopeText(details.coverage)}.`] : ['Waiting:', ...waiters]),
     ...(moreQueued === 0 ? [] : [`and ${moreQueued} more`]),
   ].join('\n');
 }

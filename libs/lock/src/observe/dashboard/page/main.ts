@@ -1,11 +1,11 @@
 import { render } from 'lit-html';
-import type { LockPicture, Overview } from '../../watch/model/dashboard.types.js';
+import type { LockDetails, Overview } from '../../watch/model/dashboard.types.js';
 import { callText } from '../../watch/model/formatting.js';
-import { keepingFocus } from './focus.js';
+import { drawKeepingFocus } from './focus.js';
 import {
   type Actions,
   idOf,
-  keepPlaces,
+  keepRowOrder,
   lockAddress,
   type PageState,
   readRoute,
@@ -29,26 +29,26 @@ import { viewOf } from './view.js';
  */
 
 /** The pause between a response and the next request. */
-const INTERVAL = 2_000;
+const POLL_INTERVAL_MS = 2_000;
 /** The pause after a request to which the server did not respond. */
-const RETRY_PAUSE = 500;
+const RETRY_PAUSE_MS = 500;
 /** The pause after each keystroke in the search field, because each request makes the server query all other servers. */
-const TYPING_PAUSE = 250;
-const TIMEOUT = 8_000;
+const TYPING_PAUSE_MS = 250;
+const REQUEST_TIMEOUT_MS = 8_000;
 /** How long the result of an action is shown. */
-const NOTICE_TIME = 10_000;
+const NOTICE_DURATION_MS = 10_000;
 /** The HTTP statuses for a URL that is invalid or too long. */
-const REFUSALS: readonly number[] = [400, 414, 431];
+const INVALID_URL_STATUSES: readonly number[] = [400, 414, 431];
 
 let state: PageState = {
   route: readRoute(location.hash),
-  lanes: [],
+  lockRows: [],
   now: Date.now(),
   isPaused: false,
   isReleasing: false,
 };
 /** Aborts the request that is in progress, if there is one. */
-let question: AbortController | undefined;
+let pendingRequest: AbortController | undefined;
 let timer = 0;
 /** The search from which the visitor has opened the current lock. Escape returns to that search. */
 let lastSearch = state.route.search;
@@ -56,14 +56,14 @@ let lastSearch = state.route.search;
 function update(change: Partial<PageState>): void {
   const { lock } = state.route;
   const now = Date.now();
-  state = { ...state, ...('notice' in change && { noticeUntil: now + NOTICE_TIME }), ...change, now };
+  state = { ...state, ...('notice' in change && { noticeUntil: now + NOTICE_DURATION_MS }), ...change, now };
   if (now > (state.noticeUntil ?? 0)) state = { ...state, notice: undefined };
   const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
   // A hidden or paused page doesn't poll, so its title must not go on saying that nothing is stuck.
   document.title = document.hidden || state.isPaused ? 'Locks (paused)' : title;
   showIcon(mood);
-  keepingFocus(() => render(body, document.body), left);
+  drawKeepingFocus(() => render(body, document.body), left);
   const dialog = document.querySelector('dialog');
   if (dialog !== null && !dialog.open) dialog.showModal();
 }
@@ -87,26 +87,26 @@ function showIcon(mood: string): void {
  *
  * @param onResponse - runs when the response has been rendered, unless a later request has replaced this one
  */
-async function ask(onAnswer?: () => void): Promise<void> {
+async function poll(onResponse?: () => void): Promise<void> {
   clearTimeout(timer);
-  question?.abort();
+  pendingRequest?.abort();
   if (document.hidden || isStill()) return;
-  const mine = new AbortController();
-  question = mine;
-  const change = await answerTo(state.route, mine.signal);
-  if (mine.signal.aborted || isStill()) return;
+  const request = new AbortController();
+  pendingRequest = request;
+  const change = await fetchState(state.route, request.signal);
+  if (request.signal.aborted || isStill()) return;
   update({ ...change, hasNavigated: false });
-  onAnswer?.();
+  onResponse?.();
   // Stop polling. After each 401 the browser would ask for the password again, and an invalid URL stays invalid.
   if (state.fault === 'signed out' || state.fault === 'refused') return;
-  timer = window.setTimeout(() => void ask(), state.fault === undefined ? INTERVAL : RETRY_PAUSE);
+  timer = window.setTimeout(() => void poll(), state.fault === undefined ? POLL_INTERVAL_MS : RETRY_PAUSE_MS);
 }
 
 function isStill(): boolean {
   return state.isPaused || state.isReleasing;
 }
 
-async function answerTo(
+async function fetchState(
   { lock, search }: PageState['route'],
   signal: AbortSignal,
 ): Promise<Partial<PageState>> {
@@ -115,7 +115,7 @@ async function answerTo(
     const response = await fetch(
       addressOf(`${lock === undefined ? 'overview' : 'lock'}?${wanted.toString()}`),
       {
-        signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT)]),
+        signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]),
         redirect: 'manual',
       },
     );
@@ -124,11 +124,12 @@ async function answerTo(
     if (isRedirected || response.status === 401 || response.status === 403) return { fault: 'signed out' };
     if (response.status === 404 && lock !== undefined)
       return { lock: 'gone', fault: undefined, lockAt: Date.now() };
-    if (REFUSALS.includes(response.status)) return { fault: 'refused', refusal: await reasonOf(response) };
+    if (INVALID_URL_STATUSES.includes(response.status))
+      return { fault: 'refused', refusal: await reasonOf(response) };
     if (!response.ok) return { fault: 'no answer' };
     return lock === undefined
       ? withOverview((await response.json()) as Overview)
-      : withLock((await response.json()) as LockPicture);
+      : withLock((await response.json()) as LockDetails);
   } catch {
     return { fault: 'no answer' };
   }
@@ -139,12 +140,12 @@ function withOverview(overview: Overview): Partial<PageState> {
   if (!overview.store.isAvailable && state.overview !== undefined) {
     return { overview: { ...state.overview, store: overview.store }, fault: undefined };
   }
-  const lanes = overview.found ?? overview.troubled;
-  const { rows, places } = keepPlaces(lanes, idOf, state.places, Date.now());
-  return { overview, lanes: rows, places, fault: undefined, overviewAt: Date.now() };
+  const lockRows = overview.found ?? overview.troubled;
+  const { rows, rowOrder } = keepRowOrder(lockRows, idOf, state.rowOrder, Date.now());
+  return { overview, lockRows: rows, rowOrder, fault: undefined, overviewAt: Date.now() };
 }
 
-function withLock(lock: LockPicture): Partial<PageState> {
+function withLock(lock: LockDetails): Partial<PageState> {
   if (!lock.store.isAvailable && state.lock !== undefined && state.lock !== 'gone') {
     return { lock: { ...state.lock, store: lock.store }, fault: undefined };
   }
@@ -165,18 +166,18 @@ function addressOf(relative: string): URL {
 const actions: Actions = {
   pause: () => {
     update({ isPaused: !state.isPaused });
-    void ask();
+    void poll();
   },
   search: (text) => {
     // Replace the URL, because otherwise each keystroke would add an entry to the browser's history.
     history.replaceState(null, '', text === '' ? '#' : searchAddress(text));
-    follow(TYPING_PAUSE);
+    applyRoute(TYPING_PAUSE_MS);
   },
   copy: (text) => void copy(text),
   askRelease: () => update({ isReleasing: true }),
-  keep: () => {
+  cancelRelease: () => {
     update({ isReleasing: false });
-    void ask();
+    void poll();
   },
   release: () => void release(),
 };
@@ -187,7 +188,7 @@ async function copy(text: string): Promise<void> {
     update({ notice: 'Copied.' });
   } catch {
     // Over plain HTTP there is no clipboard, so the visitor copies the text from the page.
-    update({ notice: text, noticeUntil: Date.now() + 6 * NOTICE_TIME });
+    update({ notice: text, noticeUntil: Date.now() + 6 * NOTICE_DURATION_MS });
   }
 }
 
@@ -214,7 +215,7 @@ async function release(): Promise<void> {
       headers: { 'content-type': 'application/json' },
       // Releases only the holder that was shown. A later one keeps the lock.
       body: JSON.stringify({ key, strategy, token: holder.token }),
-      signal: AbortSignal.timeout(TIMEOUT),
+      signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     });
     const { outcome = '', message } = (await response.json()) as {
       readonly outcome?: string;
@@ -229,7 +230,7 @@ async function release(): Promise<void> {
     // The default `notice` already says that the server did not respond.
   }
   update(isGone ? { notice } : { notice, releasedToken: undefined });
-  void ask();
+  void poll();
 }
 
 /**
@@ -237,7 +238,7 @@ async function release(): Promise<void> {
  *
  * @param delay - milliseconds until the new data is requested
  */
-function follow(delay = 0): void {
+function applyRoute(delay = 0): void {
   const route = readRoute(location.hash);
   if (route.lock === undefined) lastSearch = route.search;
   const isSameLock = JSON.stringify(route.lock) === JSON.stringify(state.route.lock);
@@ -247,16 +248,16 @@ function follow(delay = 0): void {
     isPaused: false,
     isReleasing: false,
     releasedToken: undefined,
-    places: undefined,
+    rowOrder: undefined,
     fault: state.fault === 'refused' ? undefined : state.fault,
     ...(isSameLock ? {} : { lock: undefined, lockAt: undefined, hasNavigated: true }),
   });
-  question?.abort();
+  pendingRequest?.abort();
   clearTimeout(timer);
-  timer = window.setTimeout(() => void ask(), delay);
+  timer = window.setTimeout(() => void poll(), delay);
 }
 
-function press(event: KeyboardEvent): void {
+function onKeyDown(event: KeyboardEvent): void {
   const { key, target } = event;
   if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof Element)) return;
   // While a dialog is open, it handles the keys. Check the DOM, because `isReleasing` stays true for a moment after the dialog has closed.
@@ -269,14 +270,14 @@ function press(event: KeyboardEvent): void {
   }
   if (key === 'Enter' && target === search && !event.isComposing && state.route.search.trim() !== '') {
     // The rows on the page may still be the matches of an earlier search text, so reload them before opening the first one.
-    update({ isPaused: false, places: undefined });
-    void ask(openFirstMatch);
+    update({ isPaused: false, rowOrder: undefined });
+    void poll(openFirstMatch);
   }
   // Ignore shortcuts in the search field, where keys are text, and ignore the space bar on a link or button, where it is a press.
   if (target === search || (key === ' ' && target.matches('a, button'))) return;
   if (key === '/') search?.focus();
-  else if (key === 'j') walk(1);
-  else if (key === 'k') walk(-1);
+  else if (key === 'j') moveFocus(1);
+  else if (key === 'k') moveFocus(-1);
   else if (key === ' ') actions.pause();
   else return;
   event.preventDefault();
@@ -290,21 +291,21 @@ function openFirstMatch(): void {
 }
 
 /** Moves the focus to the next lock (`step` 1) or the previous lock (`step` -1). */
-function walk(step: number): void {
+function moveFocus(step: number): void {
   const locks = [...document.querySelectorAll<HTMLAnchorElement>('.card a')];
   const place = locks.findIndex((lock) => lock === document.activeElement);
   locks[Math.min(Math.max(place + step, 0), locks.length - 1)]?.focus();
 }
 
-addEventListener('hashchange', () => follow());
-addEventListener('keydown', press);
+addEventListener('hashchange', () => applyRoute());
+addEventListener('keydown', onKeyDown);
 document.addEventListener('visibilitychange', () => {
   update({});
-  void ask();
+  void poll();
 });
 // Redraw every second, to update the clock and the age of outdated data.
 setInterval(() => {
   if (!document.hidden) update({});
 }, 1_000);
 update({});
-void ask();
+void poll();

@@ -3,7 +3,7 @@ import { repeat } from 'lit-html/directives/repeat.js';
 import type { ListedHolder } from '../../../contracts/lock-list.js';
 import type {
   JobRow,
-  LockLane,
+  LockRow,
   Overview,
   TemplateRow,
   WaiterGroup,
@@ -15,7 +15,7 @@ import {
   isUrgent,
   onHost,
   rate,
-  stateOf,
+  lockHeadlineOf,
 } from '../../watch/model/formatting.js';
 import {
   activity,
@@ -25,9 +25,9 @@ import {
   classOf,
   heading,
   marks,
-  more,
+  moreRow,
   peopleOf,
-  time,
+  timelineCell,
   usualActivity,
   waitOf,
   waits,
@@ -42,7 +42,7 @@ import { idOf, lockAddress, searchAddress } from './state.js';
  */
 
 /** The table of all locks: the locks in trouble, the healthy locks, and the jobs. */
-export function overviewCard(overview: Overview, lanes: readonly LockLane[], now: number): TemplateResult {
+export function overviewCard(overview: Overview, lockRows: readonly LockRow[], now: number): TemplateResult {
   const { moreTroubled, templates, moreTemplates, jobs, found, moreFound = 0, heldOver } = overview;
   const { held = [], moreHeld = 0 } = found === undefined ? overview : {};
   const heldTitle = heldOver === undefined ? 'Held now' : `Held for over ${duration(heldOver)}`;
@@ -57,16 +57,16 @@ export function overviewCard(overview: Overview, lanes: readonly LockLane[], now
       (job) => jobRow(job, jobName(job), now),
     ),
   ];
-  const hasTrouble = lanes.length + troubledJobs.length > 0;
-  const turnsAway = [...lanes, ...templates].some(({ turnedAway }) => turnedAway > 0);
+  const hasTrouble = lockRows.length + troubledJobs.length > 0;
+  const turnsAway = [...lockRows, ...templates].some(({ turnedAway }) => turnedAway > 0);
   return html`<section class="card" aria-label="Locks">
     ${AXIS_LINES} ${axis(turnsAway)}
-    ${repeat(lanes, idOf, (lane, place) => (place === 0 && isUrgent(lane) ? openedLane(lane) : laneRow(lane)))}
-    ${more(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
-    ${isSearch && lanes.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock was found.</span></p>` : nothing}
-    ${held.length > 0 ? [heading(heldTitle), repeat(held, idOf, laneRow), more(moreHeld)] : nothing}
+    ${repeat(lockRows, idOf, (lane, place) => (place === 0 && isUrgent(lane) ? expandedLock(lane) : lockRow(lane)))}
+    ${moreRow(isSearch ? moreFound : moreTroubled)} ${jobRows('Jobs in trouble', troubledJobs)}
+    ${isSearch && lockRows.length + jobs.length === 0 ? html`<p class="row head"><span class="name">No lock was found.</span></p>` : nothing}
+    ${held.length > 0 ? [heading(heldTitle), repeat(held, idOf, lockRow), moreRow(moreHeld)] : nothing}
     ${(hasTrouble || held.length > 0) && templates.length > 0 ? heading('As usual') : nothing}
-    ${repeat(templates, nameOf, templateRow)} ${more(moreTemplates)} ${jobRows('Jobs', otherJobs)}
+    ${repeat(templates, nameOf, templateRow)} ${moreRow(moreTemplates)} ${jobRows('Jobs', otherJobs)}
   </section>`;
 }
 
@@ -81,7 +81,7 @@ function axis(turnsAway: boolean): TemplateResult {
 }
 
 /** Renders the worst lock in expanded form, with a row for each holder and for each method that waits. */
-function openedLane(lane: LockLane): TemplateResult {
+function expandedLock(lane: LockRow): TemplateResult {
   const { key, strategy, holders, holds, waiters, trouble, usualHold } = lane;
   const [{ trace } = {}] = holders;
   const past = holds
@@ -91,7 +91,7 @@ function openedLane(lane: LockLane): TemplateResult {
   const holderRow = (holder: ListedHolder, place: number): TemplateResult => {
     const now = bar({ from: holder.held ?? 0, to: 0 }, { top: 11, height: 20, class: className });
     return html`<div class="row holder">
-      ${time([place === 0 ? past : nothing, now], 42)}
+      ${timelineCell([place === 0 ? past : nothing, now], 42)}
       <span class="who">
         ${peopleOf(1, className)}
         <span class="label">
@@ -116,15 +116,15 @@ function openedLane(lane: LockLane): TemplateResult {
     </div>
     <div>
       ${trouble === 'lost' || lane.lostBy?.isRunning ? lostRow(lane) : nothing}
-      ${holders.length === 0 ? html`<div class="row holder">${time(past, 42)}</div>` : nothing}
-      ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${more(holders.length - MAX_HOLDERS)}
+      ${holders.length === 0 ? html`<div class="row holder">${timelineCell(past, 42)}</div>` : nothing}
+      ${holders.slice(0, MAX_HOLDERS).map(holderRow)} ${moreRow(holders.length - MAX_HOLDERS)}
       ${waiters.map(groupRow)}
     </div>
   </section>`;
 }
 
 /** The row of the call that has lost the lock. It is shown above the row of the current holder. */
-function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof nothing {
+function lostRow({ lostBy, isReleased }: LockRow): TemplateResult | typeof nothing {
   if (lostBy === undefined) return nothing;
   const loss = isReleased === true ? 'released' : 'lost it';
   return html`<div class="row holder lost">
@@ -138,7 +138,7 @@ function lostRow({ lostBy, isReleased }: LockLane): TemplateResult | typeof noth
 }
 
 /** What is wrong with a lock. */
-function troubleLine(lane: LockLane): string {
+function troubleLine(lane: LockRow): string {
   const { key, trouble, lostBy, starves, rate: perSecond } = lane;
   if (trouble === 'lost' && lostBy !== undefined) return lossLine(lane);
   const keeps = `${starves?.waitingOn === undefined ? '' : 'its waiter '}keeps a connection`;
@@ -147,16 +147,18 @@ function troubleLine(lane: LockLane): string {
   if (trouble === 'crowded' && perSecond === 0 && lane.holders.length === 0) return 'calls wait';
   if (trouble === 'crowded')
     return perSecond === 0 ? 'crowded' : ['crowded, but moving', rate(perSecond)].filter(Boolean).join(': ');
-  return trouble === 'stuck behind' || trouble === 'lost' ? stateOf(lane).answer.slice(key.length + 1) : '';
+  return trouble === 'stuck behind' || trouble === 'lost'
+    ? lockHeadlineOf(lane).answer.slice(key.length + 1)
+    : '';
 }
 
-function lossLine({ isReleased, lostBy }: LockLane): string {
+function lossLine({ isReleased, lostBy }: LockRow): string {
   return lostBy === undefined
     ? ''
     : `${isReleased === true ? 'released from' : 'lost by'} ${callText(lostBy)}`;
 }
 
-function holderLine({ trouble, holders: [holder] }: LockLane): string {
+function holderLine({ trouble, holders: [holder] }: LockRow): string {
   if (holder === undefined) return 'free';
   const isKnown = holder.label !== undefined || holder.process.pid !== 0;
   return `${trouble === 'lost' ? 'now ' : ''}${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
@@ -170,7 +172,7 @@ function groupRow({
   turnedAwayCount,
 }: WaiterGroup): TemplateResult {
   return html`<div class="row group">
-    ${time([waits(ages, 24), marks(turnedAway, { top: 10.5, height: 3, class: 'wait' })], 24)}
+    ${timelineCell([waits(ages, 24), marks(turnedAway, { top: 10.5, height: 3, class: 'wait' })], 24)}
     <span class="who">${peopleOf(waiting)}<span class="label">${callerOf({ label })}</span></span>
     <span class="waited">${waitOf(ages[0])}</span>
     <span class="away">${turnedAwayCount === 0 ? nothing : turnedAwayCount.toLocaleString('en')}</span>
@@ -178,7 +180,7 @@ function groupRow({
 }
 
 /** Renders a lock in a single row, with its holds above the baseline and its waiters below. */
-function laneRow(lane: LockLane): TemplateResult {
+function lockRow(lane: LockRow): TemplateResult {
   const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway } = lane;
   const isCrowded = (trouble === 'crowded' && lane.rate > 0) || holds.length === 0;
   const held = holders[0]?.held;
@@ -195,7 +197,7 @@ function laneRow(lane: LockLane): TemplateResult {
       <a href=${lockAddress(key, strategy)} title=${key}>${key}</a
       >${lines.map((line) => html`<span class="second" title=${line}>${line}</span>`)}
     </span>
-    ${time([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
+    ${timelineCell([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
     <span class="who">
       ${peopleOf(waiting)}
       ${waiting > 4 || waiters[0] === undefined ? nothing : html`<span class="label">${callerOf(waiters[0])}</span>`}
@@ -215,7 +217,7 @@ function templateRow(row: TemplateRow): TemplateResult {
       : bar({ from: held ?? 0, to: 0 }, { top: 14, height: 4, class: 'usual' });
   return html`<div class="row usual">
     <span class="name">${templateName(row)}<span class="pace">${paceOf(row)}</span></span>
-    ${time(drawing)}
+    ${timelineCell(drawing)}
     <span class="who">${peopleOf(waiting)}</span>
     <span class="waited">${leader === undefined ? duration(wait) : nothing}</span>
     <span class="held">${held === undefined ? nothing : duration(held)}</span>

@@ -1,5 +1,5 @@
 /** The state of the dashboard's page in the browser, the actions of a visitor, and the routes in the URL's hash. */
-import type { LockLane, LockPicture, Overview } from '../../watch/model/dashboard.types.js';
+import type { LockRow, LockDetails, Overview } from '../../watch/model/dashboard.types.js';
 
 /** The route, which is parsed from the hash of the page's URL. */
 export interface Route {
@@ -13,9 +13,9 @@ export interface PageState {
   readonly route: Route;
   readonly overview?: Overview;
   /** The locks in trouble, or the locks that match the search, in the order in which they are shown. */
-  readonly lanes: readonly LockLane[];
+  readonly lockRows: readonly LockRow[];
   /** The details of the opened lock. It is 'gone' if the lock is free and the history has no call for it. */
-  readonly lock?: LockPicture | 'gone';
+  readonly lock?: LockDetails | 'gone';
   /** When `overview` and `lock` were received, by the browser's clock. */
   readonly overviewAt?: number;
   readonly lockAt?: number;
@@ -28,7 +28,7 @@ export interface PageState {
   readonly fault?: 'no answer' | 'signed out' | 'refused';
   /** If `fault` is 'refused': the server's reason for rejecting the request. */
   readonly refusal?: string;
-  readonly places?: Places;
+  readonly rowOrder?: RowOrder;
   /** The result of the visitor's last action. */
   readonly notice?: string;
   /** When `notice` disappears, by the browser's clock. */
@@ -45,12 +45,12 @@ export interface Actions {
   readonly search: (text: string) => void;
   readonly copy: (text: string) => void;
   readonly askRelease: () => void;
-  readonly keep: () => void;
+  readonly cancelRelease: () => void;
   readonly release: () => void;
 }
 
 /** When the data that the page currently shows was received. 0 while there is no data. */
-export function timeOfPicture({ route, overviewAt = 0, lockAt = 0 }: PageState): number {
+export function receivedAtOf({ route, overviewAt = 0, lockAt = 0 }: PageState): number {
   return route.lock === undefined ? overviewAt : lockAt;
 }
 
@@ -62,7 +62,7 @@ export function readRoute(hash: string): Route {
 }
 
 /** A unique id for a lock's row. It includes the strategy, because two strategies can have the same key. */
-export function idOf({ strategy, key }: LockLane): string {
+export function idOf({ strategy, key }: LockRow): string {
   return `${strategy} ${key}`;
 }
 
@@ -77,29 +77,29 @@ export function searchAddress(search: string): string {
 }
 
 /** For how long rows keep their order, so that a row doesn't move away while the visitor is about to click it. */
-const MIN_REST = 5_000;
+const MIN_ORDER_MS = 5_000;
 
-export interface Places {
+export interface RowOrder {
   readonly keys: readonly string[];
   readonly since: number;
 }
 
 /** Returns the rows in an order that changes at most every five seconds. Until the next change, new rows are added at the end. */
-export function keepPlaces<Row>(
+export function keepRowOrder<Row>(
   rows: readonly Row[],
   keyOf: (row: Row) => string,
-  places: Places | undefined,
+  rowOrder: RowOrder | undefined,
   now: number,
-): { readonly rows: readonly Row[]; readonly places: Places } {
+): { readonly rows: readonly Row[]; readonly rowOrder: RowOrder } {
   const wanted = rows.map(keyOf);
-  const isSame = places?.keys.join('\n') === wanted.join('\n');
-  if (places === undefined || isSame || now - places.since >= MIN_REST) {
-    return { rows, places: isSame && places !== undefined ? places : { keys: wanted, since: now } };
+  const isSame = rowOrder?.keys.join('\n') === wanted.join('\n');
+  if (rowOrder === undefined || isSame || now - rowOrder.since >= MIN_ORDER_MS) {
+    return { rows, rowOrder: isSame && rowOrder !== undefined ? rowOrder : { keys: wanted, since: now } };
   }
   const rank = (row: Row): number => {
-    const place = places.keys.indexOf(keyOf(row));
-    return place === -1 ? places.keys.length : place;
+    const place = rowOrder.keys.indexOf(keyOf(row));
+    return place === -1 ? rowOrder.keys.length : place;
   };
   const kept = [...rows].sort((a, b) => rank(a) - rank(b));
-  return { rows: kept, places: { keys: kept.map(keyOf), since: places.since } };
+  return { rows: kept, rowOrder: { keys: kept.map(keyOf), since: rowOrder.since } };
 }

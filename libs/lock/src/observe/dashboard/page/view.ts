@@ -1,6 +1,6 @@
 /** Renders the dashboard's whole page: the header, the headline and the footer, around either the overview or a single lock. */
 import { html, nothing, svg, type TemplateResult } from 'lit-html';
-import type { LockLane, Overview, StoreState } from '../../watch/model/dashboard.types.js';
+import type { LockRow, Overview, StoreState } from '../../watch/model/dashboard.types.js';
 import {
   ago,
   clock,
@@ -13,7 +13,7 @@ import {
 import { fitAxis, HATCHING, HISTORY_LIMIT, legend } from './drawing.js';
 import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock.js';
 import { overviewCard } from './overview.js';
-import { timeOfPicture, type Actions, type PageState } from './state.js';
+import { receivedAtOf, type Actions, type PageState } from './state.js';
 
 export interface PageView {
   /** The title of the browser's tab. */
@@ -34,9 +34,9 @@ interface Content {
 }
 
 /** Older data is marked as outdated. The page polls every two seconds, but a request times out only after eight. */
-const MAX_PICTURE_AGE_MS = 5_000;
+const MAX_DATA_AGE_MS = 5_000;
 
-const LOOKING: Content = {
+const LOADING: Content = {
   headline: { mood: 'calm', answer: 'Looking…', rest: '' },
   draw: (headline) => headline,
 };
@@ -46,7 +46,7 @@ export function viewOf(state: PageState, actions: Actions): PageView {
   const { route, notice } = state;
   const { name, store, headline, draw, footer } = route.lock
     ? lockContent(state, actions)
-    : allContent(state);
+    : overviewContent(state);
   const fault = faultOf(state, store) ?? outdatedOf(state, headline);
   const { mood, answer, rest } = headline;
   const place = route.lock
@@ -78,10 +78,10 @@ export function viewOf(state: PageState, actions: Actions): PageView {
   return { title: fault?.answer ?? `${answer} ${rest}`.trim(), mood, body };
 }
 
-function allContent({ overview, lanes, overviewAt = 0 }: PageState): Content {
-  if (overview === undefined) return LOOKING;
+function overviewContent({ overview, lockRows, overviewAt = 0 }: PageState): Content {
+  if (overview === undefined) return LOADING;
   const { age, held = [], jobs, processes, limitation } = overview;
-  fitAxis(oldestOf(age, [...lanes, ...held]));
+  fitAxis(oldestOf(age, [...lockRows, ...held]));
   const hasElsewhere = jobs.some(({ elsewhere = [] }) => elsewhere.length > 0);
   return {
     name: overview.name,
@@ -92,21 +92,21 @@ function allContent({ overview, lanes, overviewAt = 0 }: PageState): Content {
       isUnused(overview)
         ? html`<p class="second">A lock appears here as soon as a method takes it.</p>`
         : [
-            overviewCard(matching(overview), lanes, overviewAt),
+            overviewCard(filterBySearch(overview), lockRows, overviewAt),
             overview.found ? HISTORY_LIMIT : nothing,
             legend(hasElsewhere),
           ],
     ],
     footer: [
       processes === 1 && limitation ? nothing : html`<span>${count(processes, 'server')} connected</span>`,
-      sources(overview),
+      storeStatus(overview),
     ],
   };
 }
 
 function lockContent(state: PageState, actions: Actions): Content {
   const { route, lock } = state;
-  if (lock === undefined) return LOOKING;
+  if (lock === undefined) return LOADING;
   if (lock === 'gone') {
     const answer = `${route.lock?.key} is free.`;
     return {
@@ -122,17 +122,17 @@ function lockContent(state: PageState, actions: Actions): Content {
       lockIntroduction(lock, headline, actions, state),
       isIdleJob(lock) ? nothing : [lockCard(lock), legend(false)],
     ],
-    footer: sources(lock),
+    footer: storeStatus(lock),
   };
 }
 
 /** The age that the time axis must cover. The store may report a holder that is older than the history of every process that responded. */
-function oldestOf(age: number | undefined, lanes: readonly LockLane[]): number {
-  return Math.max(age ?? Infinity, ...lanes.flatMap(({ holders }) => holders.map(({ held = 0 }) => held)));
+function oldestOf(age: number | undefined, lockRows: readonly LockRow[]): number {
+  return Math.max(age ?? Infinity, ...lockRows.flatMap(({ holders }) => holders.map(({ held = 0 }) => held)));
 }
 
 /** Keeps only the templates and jobs that match the search. The headline is still built from the whole overview. */
-function matching(overview: Overview): Overview {
+function filterBySearch(overview: Overview): Overview {
   const { templates, jobs, foundRows } = overview;
   if (foundRows === undefined) return overview;
   const matches = ({ template }: { readonly template: string }): boolean => foundRows.includes(template);
@@ -153,17 +153,17 @@ function faultOf(state: PageState, store: StoreState | undefined): Headline | un
 /** The headline while new data is overdue. Old trouble is still shown, with its age, but an old all-clear is withdrawn. */
 function outdatedOf(state: PageState, { mood, answer }: Headline): Headline | undefined {
   const { hasNavigated = false, isPaused, isReleasing, now } = state;
-  const drawnAt = timeOfPicture(state);
+  const drawnAt = receivedAtOf(state);
   // A paused page is outdated on purpose, and its clock shows the time of its data.
   if (drawnAt === 0 || isPaused || isReleasing) return undefined;
-  if (!hasNavigated && now - drawnAt <= MAX_PICTURE_AGE_MS) return undefined;
+  if (!hasNavigated && now - drawnAt <= MAX_DATA_AGE_MS) return undefined;
   const rest = ageText(state);
   if (mood === 'calm') return { mood: 'waiting', answer: 'Waiting for the server.', rest };
   return { mood, answer: answer.endsWith('.') ? answer : `${answer}.`, rest };
 }
 
 function ageText(state: PageState): string {
-  const drawnAt = timeOfPicture(state);
+  const drawnAt = receivedAtOf(state);
   return drawnAt === 0 ? '' : `Last updated at ${clock(drawnAt)}, ${ago(state.now - drawnAt)}.`;
 }
 
@@ -174,7 +174,7 @@ function headlineView({ mood, answer, rest }: Headline): TemplateResult {
 
 function clockButton(state: PageState, { pause }: Actions, isOld: boolean): TemplateResult {
   const { isPaused, isReleasing, now } = state;
-  const drawnAt = timeOfPicture(state) || now;
+  const drawnAt = receivedAtOf(state) || now;
   const isStill = isPaused || isReleasing;
   const dot = isOld ? 'away' : isStill ? 'still' : 'live';
   const age =
@@ -204,7 +204,7 @@ function logo(mood: Headline['mood']): TemplateResult {
 }
 
 /** The footer's text about the state of the store, and about any locks that are missing. */
-function sources({ store, limitation }: Pick<Overview, 'store' | 'limitation'>): TemplateResult {
+function storeStatus({ store, limitation }: Pick<Overview, 'store' | 'limitation'>): TemplateResult {
   const { name, isAvailable, latency, failures, failingFor = 0 } = store;
   const state = isAvailable
     ? latency && `${name} answers in ${Number(latency.toPrecision(2))} ms`

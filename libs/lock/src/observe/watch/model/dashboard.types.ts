@@ -34,11 +34,11 @@ export interface Overview {
   /** The longest wait of all waiters. */
   readonly longestWait: number;
   /** The locks that are in trouble, the worst first, and at most 20. */
-  readonly troubled: readonly LockLane[];
+  readonly troubled: readonly LockRow[];
   /** How many more locks are in trouble. */
   readonly moreTroubled: number;
   /** Other locks that are held now, at most 20. If processes can query each other, the list has only the oldest of the long holds. */
-  readonly held?: readonly LockLane[];
+  readonly held?: readonly LockRow[];
   readonly moreHeld?: number;
   /** If present, `held` lists only locks that have been held for longer than this. */
   readonly heldOver?: number;
@@ -47,7 +47,7 @@ export interface Overview {
   readonly moreTemplates: number;
   readonly jobs: readonly JobRow[];
   /** The locks that match the search, at most 20. Absent without a search. */
-  readonly found?: readonly LockLane[];
+  readonly found?: readonly LockRow[];
   readonly moreFound?: number;
   /** The `template` of each row in `templates` and `jobs` that matches the search. */
   readonly foundRows?: readonly string[];
@@ -72,7 +72,7 @@ export interface StoreState {
 }
 
 /** One lock with its activity of the last 15 minutes, which the dashboard draws as a row (a "lane") on its timeline. */
-export interface LockLane extends Omit<ListedLock, 'waiters'> {
+export interface LockRow extends Omit<ListedLock, 'waiters'> {
   /** The waiters grouped by method, the longest wait first. */
   readonly waiters: readonly WaiterGroup[];
   /** The past and current holds, the oldest first. Empty if there are too many to draw, and the dashboard then draws `activity`. */
@@ -164,13 +164,13 @@ export interface JobRow {
 export type JobTrouble = Exclude<JobStatus, 'fine'>;
 
 /** The data of the dashboard's page for a single lock. */
-export interface LockPicture {
+export interface LockDetails {
   readonly name: string;
   readonly age?: number;
   readonly store: StoreState;
   readonly limitation?: string;
   readonly coverage?: Coverage;
-  readonly lane: LockLane;
+  readonly lane: LockRow;
   /** True if `lane` has no holder, but the store can't be queried, so that another server may still hold the lock. */
   readonly mayBeHeld?: boolean;
   /** The jobs that take this lock. */

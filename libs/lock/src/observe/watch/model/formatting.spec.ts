@@ -1,4 +1,4 @@
-import type { LockLane } from './dashboard.types.js';
+import type { LockRow } from './dashboard.types.js';
 import { duration, headlineOf, lastTime, nextTime, troubleOf } from './formatting.js';
 
 it.each([
@@ -67,7 +67,7 @@ it('says that nothing is stuck, and how long calls wait', () => {
 });
 
 it('counts the waiters of other servers, whose wait is unknown', () => {
-  const held = [{ key: 'import', waiting: 1 } as LockLane];
+  const held = [{ key: 'import', waiting: 1 } as LockRow];
   const overview = { troubled: [], held, templates: [], jobs: [], longestWait: 0 };
   expect(headlineOf(overview).rest).toBe('1 call waits.');
 });

@@ -5,7 +5,7 @@ import {
   type LockTrouble,
 } from '../../../contracts/lock-list.js';
 import type { LockHolder } from '../../../contracts/lock-strategy.js';
-import type { Coverage, JobRow, JobTrouble, LockLane, Overview } from './dashboard.types.js';
+import type { Coverage, JobRow, JobTrouble, LockRow, Overview } from './dashboard.types.js';
 
 /* Formats durations, times and headlines about locks. The dashboard and the CLI both use this file, so that they say the same thing. */
 
@@ -108,7 +108,7 @@ export interface Headline {
   readonly rest: string;
 }
 
-type Lock = Omit<ListedLock, 'waiters'> & Partial<Pick<LockLane, 'turnedAway'>>;
+type Lock = Omit<ListedLock, 'waiters'> & Partial<Pick<LockRow, 'turnedAway'>>;
 
 const STATES: Readonly<Record<LockTrouble, string>> = {
   stuck: 'is stuck',
@@ -123,7 +123,7 @@ export function wasReleased({ trouble, isReleased }: Pick<Lock, 'trouble' | 'isR
 }
 
 /** The headline for one lock, such as "catalog is stuck behind import:northwind". */
-export function stateOf(lock: Lock): Headline {
+export function lockHeadlineOf(lock: Lock): Headline {
   const { key, trouble, behind = '', holders } = lock;
   if (wasReleased(lock)) return { mood: 'waiting', answer: `${key} was released`, rest: '' };
   const calm = holders.length === 0 ? 'is free' : 'is held';
@@ -140,7 +140,7 @@ export function stateOf(lock: Lock): Headline {
 export function troubleOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
-  const { mood, answer } = stateOf(worst);
+  const { mood, answer } = lockHeadlineOf(worst);
   const calls = waitingBehind(worst, locks);
   // Calls that wait behind a stuck lock are worse than a full pool that has hindered no call yet.
   const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
@@ -235,14 +235,14 @@ const JOB_STATES: Readonly<Record<JobTrouble, string>> = {
 };
 
 /** The headline for one job, such as "settle failed". Undefined if the job has no trouble. */
-export function stateOfJob({ template, trouble }: JobRow): Headline | undefined {
+export function jobHeadlineOf({ template, trouble }: JobRow): Headline | undefined {
   return trouble && { mood: 'stuck', answer: `${template} ${JOB_STATES[trouble]}`, rest: '' };
 }
 
 /** The headline for the first job that is in trouble, with its last success or the number of other troubled jobs. */
-function troubleOfJobs(jobs: readonly JobRow[]): Headline | undefined {
+function jobsHeadlineOf(jobs: readonly JobRow[]): Headline | undefined {
   const [first, ...others] = jobs.filter(({ trouble }) => trouble !== undefined);
-  const state = first && stateOfJob(first);
+  const state = first && jobHeadlineOf(first);
   if (state === undefined) return undefined;
   const success = first?.lastSuccess === undefined ? '' : `It last succeeded ${ago(first.lastSuccess.to)}.`;
   const rest =
@@ -261,7 +261,7 @@ export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
 }
 
 /** The headline for calls that fail because the store is unavailable, and not because of a particular lock. */
-function failuresOf({ outage, recentFailures = 0 }: Locks): Headline | undefined {
+function outageHeadlineOf({ outage, recentFailures = 0 }: Locks): Headline | undefined {
   const calls = `${count(recentFailures, 'call')} failed with LOCK_UNAVAILABLE in the last minute.`;
   if (outage !== undefined)
     return { mood: 'stuck', answer: `${outage} does not answer.`, rest: recentFailures === 0 ? '' : calls };
@@ -274,7 +274,7 @@ export function headlineOf(overview: Locks): Headline {
   // A monthly job stays in trouble for weeks, so it must not hide a lock that is stuck or was lost.
   const isCause =
     troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
-  const other = isCause ? undefined : (failuresOf(overview) ?? troubleOfJobs(overview.jobs));
+  const other = isCause ? undefined : (outageHeadlineOf(overview) ?? jobsHeadlineOf(overview.jobs));
   return other ?? troubleOf(troubled) ?? allClearOf(overview);
 }
 

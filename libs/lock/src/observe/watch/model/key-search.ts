@@ -7,10 +7,12 @@ import { storedForms, storedKey } from '../../../contracts/keys/stored-key.js';
 import type { Answer, WaiterReport } from './peer-protocol.js';
 import { withPid } from './formatting.js';
 
-export type Searched = { readonly key: string } & Partial<Pick<WaiterReport, 'label' | 'method' | 'trace'>>;
+export type SearchableCall = { readonly key: string } & Partial<
+  Pick<WaiterReport, 'label' | 'method' | 'trace'>
+>;
 
 /** Returns a function that tests whether a call has the search text in its key, method or trace id, or runs on a server of that name. */
-export function callMatcher(search: string, process: Answer): (call: Searched) => boolean {
+export function callMatcher(search: string, process: Answer): (call: SearchableCall) => boolean {
   const text = search.toLowerCase();
   const has = (value = ''): boolean => value.toLowerCase().includes(text);
   const hasKey = keyMatcher(search);

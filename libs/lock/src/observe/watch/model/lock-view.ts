@@ -5,14 +5,14 @@
 import { LEADER, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
-import type { Hold, LockLane, Sibling, WaiterGroup } from './dashboard.types.js';
+import type { Hold, LockRow, Sibling, WaiterGroup } from './dashboard.types.js';
 import type { KeyReport, AgedCall, Steps, TemplateSummary } from './peer-protocol.js';
 import { serverOf } from './formatting.js';
 
 /**
  * One lock, as all processes and the store report it. The fields beyond `LockRow` stay on the server, which needs them to detect trouble.
  */
-export interface LockView extends LockLane {
+export interface LockView extends LockRow {
   /** All reported holds that have ended. Unlike `holds`, this list is filled even if there are too many to draw. */
   readonly past: readonly Hold[];
   /** The waiting calls, in the order of the queue. */
@@ -25,7 +25,7 @@ export interface LockView extends LockLane {
   readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
   /** For how long every call of this process has found the lock busy. Set only with a strategy whose processes can't query each other. */
   readonly refusedFor?: number;
-  /** See {@link Template.normalHold}. */
+  /** See {@link TemplateStats.normalHold}. */
   readonly normalHold?: number;
   /** Whether the calls for this lock are waiting for a database connection, and not for a holder. */
   readonly isStarved?: boolean;
@@ -39,7 +39,7 @@ export interface LockView extends LockLane {
 }
 
 /** The statistics of one key template, such as `stock:<id>`, added up over all processes. */
-export interface Template extends Omit<TemplateSummary, 'waits' | 'holds' | 'lastSuccess'> {
+export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' | 'lastSuccess'> {
   readonly strategy: string;
   readonly runs: readonly Hold[];
   readonly lastSuccess?: Hold;
@@ -56,7 +56,7 @@ export interface Template extends Omit<TemplateSummary, 'waits' | 'holds' | 'las
   readonly normalHold?: number;
 }
 
-interface LaneParts {
+interface LockViewParts {
   readonly key: string;
   readonly strategy: string;
   /** The processes that have responded, by their names in the store. */
@@ -64,12 +64,12 @@ interface LaneParts {
   /** The reports of those processes about this key. */
   readonly reports: ReadonlyMap<string, KeyReport>;
   /** What the store reports about the key. Undefined if the store has not responded. */
-  readonly seen?: LockState;
+  readonly storeState?: LockState;
   /** Whether all processes were queried, and not only this one. */
   readonly hasPeers: boolean;
   /** Whether the store can list its locks, and so knows the token of each holder. */
-  readonly lists?: boolean;
-  readonly templates: ReadonlyMap<string, Template>;
+  readonly storeListsLocks?: boolean;
+  readonly templates: ReadonlyMap<string, TemplateStats>;
 }
 
 /** The time over which a rate is averaged: the last four steps, of which the newest is on average half over. */
@@ -86,7 +86,7 @@ export const MAX_HOLDS = 200;
 const UNNAMED: ListedProcess = { host: '', pid: 0, answers: true };
 
 /** Merges the processes' reports about one key with the store's report, which has the order of the queue and the holders that have died. */
-export function laneOf(given: LaneParts): LockView {
+export function buildLockView(given: LockViewParts): LockView {
   const parts = withoutEndedWaits(given);
   const { key, strategy, processes, templates } = parts;
   const reports = [...parts.reports.values()];
@@ -147,7 +147,7 @@ function isOnlyInStore({ process, label }: ListedHolder): boolean {
 /**
  * A lock's slow calls may use up the connection pools of several processes. Returns the report in which the most calls got no connection.
  */
-function starvesOf({ processes, reports }: LaneParts): LockView['starves'] {
+function starvesOf({ processes, reports }: LockViewParts): LockView['starves'] {
   const all = [...reports].flatMap(([name, { starves, waiterStarves }]) => [
     ...(starves === undefined ? [] : [starves]),
     ...(waiterStarves === undefined ? [] : [{ ...waiterStarves, waitingOn: processes.get(name) ?? UNNAMED }]),
@@ -178,7 +178,7 @@ function isLost({ lost, holders }: KeyReport): boolean {
 }
 
 /** The call that has lost the lock. A call that still runs without the lock is preferred, and otherwise the call that ended last. */
-function lostByOf({ processes, reports }: LaneParts): LockView['lostBy'] {
+function lostByOf({ processes, reports }: LockViewParts): LockView['lostBy'] {
   const calls = [...reports].flatMap(([name, { holders, lost }]) => {
     const process = processes.get(name) ?? UNNAMED;
     const running = holders
@@ -202,9 +202,9 @@ function lostByOf({ processes, reports }: LaneParts): LockView['lostBy'] {
  * Drops the waiters of outdated notices. A notice stays in the store for a few seconds after its calls have ended. If a store that lists
  * its locks has neither a holder nor a waiter for the key, those calls must have ended.
  */
-function withoutEndedWaits(parts: LaneParts): LaneParts {
-  const { lists, seen } = parts;
-  if (lists !== true || seen?.held !== false || seen.waiters.length > 0) return parts;
+function withoutEndedWaits(parts: LockViewParts): LockViewParts {
+  const { storeListsLocks, storeState } = parts;
+  if (storeListsLocks !== true || storeState?.held !== false || storeState.waiters.length > 0) return parts;
   const reports = [...parts.reports].map(
     ([name, report]) => [name, report.isNotice ? { ...report, waiting: 0, waiters: [] } : report] as const,
   );
@@ -215,42 +215,44 @@ function withoutEndedWaits(parts: LaneParts): LaneParts {
 function holdersOf({
   processes,
   reports,
-  seen,
+  storeState,
   hasPeers,
-  lists = false,
-}: LaneParts): readonly ListedHolder[] {
+  storeListsLocks = false,
+}: LockViewParts): readonly ListedHolder[] {
   const newest = Math.max(
     ...[...reports.values()].flatMap(({ holders }) => holders.map(({ token = 0 }) => token)),
   );
-  const told = [...reports].flatMap(([name, report]) =>
+  const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
       // A notice is some seconds old, so its holder may have ended. Keep only the newest holder, and only if the store doesn't say "free".
       .filter(
-        ({ isLost, token }) => !isLost && (!report.isNotice || (token === newest && seen?.held !== false)),
+        ({ isLost, token }) =>
+          !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
       )
       .map(({ isLost: _, waitsFor: _1, ...holder }) => ({
         name,
         holder: { ...holder, process: processes.get(name) ?? UNNAMED },
       })),
   );
-  if (seen === undefined || (!hasPeers && !lists && told.length > 0)) return told.map(({ holder }) => holder);
-  return seen.holders.map(({ name, since, heldFor, ...facts }) => {
-    const place = told.findIndex((each) =>
-      hasPeers ? each.name === name : each.holder.token === facts.token,
+  if (storeState === undefined || (!hasPeers && !storeListsLocks && reportedHolders.length > 0))
+    return reportedHolders.map(({ holder }) => holder);
+  return storeState.holders.map(({ name, since, heldFor, ...storeHolder }) => {
+    const place = reportedHolders.findIndex((each) =>
+      hasPeers ? each.name === name : each.holder.token === storeHolder.token,
     );
-    const [known] = place < 0 ? [] : told.splice(place, 1);
-    if (known !== undefined) return { ...known.holder, remaining: facts.remaining };
+    const [known] = place < 0 ? [] : reportedHolders.splice(place, 1);
+    if (known !== undefined) return { ...known.holder, remaining: storeHolder.remaining };
     if (reports.get(name)?.isClosed)
-      return { label: HELD_AT_LEAST, process: UNNAMED, remaining: facts.remaining };
+      return { label: HELD_AT_LEAST, process: UNNAMED, remaining: storeHolder.remaining };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
     // A holder without a process is no call. The store merely keeps the lock closed, for `holdAtLeast` or for a grace period.
     const label = process === undefined ? name : undefined;
-    return { ...facts, label, process: process ?? UNNAMED, held };
+    return { ...storeHolder, label, process: process ?? UNNAMED, held };
   });
 }
 
-function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly ListedWaiter[] {
+function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): readonly ListedWaiter[] {
   const calls = new Map(
     [...reports].map(([name, { waiters }]): [string, ListedWaiter[]] => {
       const process = processes.get(name) ?? UNNAMED;
@@ -262,7 +264,7 @@ function queueOf({ processes, reports, seen, hasPeers }: LaneParts): readonly Li
       return [name, waiting];
     }),
   );
-  const entries = seen?.waiters ?? [];
+  const entries = storeState?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
     // `waiting` counts all calls of a process, but its report names at most a hundred. The store lists this process's calls last.
@@ -341,7 +343,7 @@ function groupsOf(
     .sort((one, other) => (other.waits[0] ?? -1) - (one.waits[0] ?? -1));
 }
 
-function siblingsOf({ processes, reports }: LaneParts): readonly Sibling[] {
+function siblingsOf({ processes, reports }: LockViewParts): readonly Sibling[] {
   const siblings = new Map<string, Hold[]>();
   for (const [name, report] of reports) {
     for (const [key, past] of report.siblings) {
@@ -378,7 +380,7 @@ export function sumOfSteps(all: readonly Steps[]): Steps {
   return { taken: total('taken'), waited: total('waited'), turnedAway: total('turnedAway') };
 }
 
-export function activityOf({ taken, waited }: Steps): LockLane['activity'] {
+export function activityOf({ taken, waited }: Steps): LockRow['activity'] {
   return { taken, waited: waited.map(Math.ceil) };
 }
 

@@ -170,7 +170,7 @@ export interface KeyReport {
   readonly waiterStarves?: StarvationCounts;
   /** Whether the key's calls wait for a connection, because slow calls of other keys use up the pool. */
   readonly isStarved?: boolean;
-  /** Only in a notice, whose reader may not know the template: see `Template.normalHold`. */
+  /** Only in a notice, whose reader may not know the template: see `TemplateStats.normalHold`. */
   readonly normalHold?: number;
   /** Set by the process that reads a notice, to mark that the report is some seconds old. */
   readonly isNotice?: boolean;
@@ -198,39 +198,43 @@ export interface WaiterReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly holds: readonly string[];
 }
 
-const CALL: AgedCall = { label: '', from: 0, to: 0 };
-const STEPS: Steps = { taken: [0], waited: [0], turnedAway: [0] };
+const SAMPLE_CALL: AgedCall = { label: '', from: 0, to: 0 };
+const SAMPLE_STEPS: Steps = { taken: [0], waited: [0], turnedAway: [0] };
 
 /** Sample responses for {@link matchesShape}. Each has every field that a response of its kind must have. */
-export const ANSWER: Answer = { host: '', pid: 0, application: '' };
-export const SUMMARY: Summary = {
-  ...ANSWER,
+export const SAMPLE_ANSWER: Answer = { host: '', pid: 0, application: '' };
+export const SAMPLE_SUMMARY: Summary = {
+  ...SAMPLE_ANSWER,
   failures: 0,
   keys: [['', 0]],
   moreKeys: 0,
   templates: [
     {
       ...{ template: '', isJob: false, limit: 0, holding: 0, waiting: 0, longestWait: 0 },
-      ...{ steps: STEPS, waits: [0], holds: [0], runs: [CALL] },
+      ...{ steps: SAMPLE_STEPS, waits: [0], holds: [0], runs: [SAMPLE_CALL] },
     },
   ],
 };
-export const KEYS_ANSWER: KeysAnswer = {
-  ...ANSWER,
+export const SAMPLE_KEYS_ANSWER: KeysAnswer = {
+  ...SAMPLE_ANSWER,
   keys: [
     {
       ...{ key: '', waiting: 0, isComplete: false },
       holders: [{ label: '', held: 0, isLost: false }],
       waiters: [{ label: '', waited: 0, holds: [''] }],
-      ...{ past: [CALL], turnedAway: [CALL], siblings: [['', [CALL]]] },
+      ...{ past: [SAMPLE_CALL], turnedAway: [SAMPLE_CALL], siblings: [['', [SAMPLE_CALL]]] },
     },
   ],
 };
 
-export const LONG_HOLD: LongHold = { key: '', template: '', holder: { label: '', held: 0, isLost: false } };
+export const SAMPLE_LONG_HOLD: LongHold = {
+  key: '',
+  template: '',
+  holder: { label: '', held: 0, isLost: false },
+};
 
 /** Parses JSON, and returns undefined for invalid text. Any client of the store can send a response, so the text can't be trusted. */
-export function parse(text: string): unknown {
+export function tryParseJson(text: string): unknown {
   try {
     return JSON.parse(text);
   } catch {
@@ -242,12 +246,12 @@ export function parse(text: string): unknown {
  * Whether a response has all fields of the example, with the same types. A process with another version of the library may send other
  * fields.
  */
-export function isLike<Example>(answer: unknown, example: Example): answer is Example {
+export function matchesShape<Example>(answer: unknown, example: Example): answer is Example {
   if (typeof answer !== typeof example || Array.isArray(answer) !== Array.isArray(example)) return false;
   if (typeof example !== 'object' || example === null) return true;
   if (Array.isArray(answer) && answer.length === 0) return true;
   // Of a list, only the first item is checked, because the same code wrote all items.
   return Object.entries(example).every(([name, part]) =>
-    isLike((answer as Readonly<Record<string, unknown>> | null)?.[name], part),
+    matchesShape((answer as Readonly<Record<string, unknown>> | null)?.[name], part),
   );
 }

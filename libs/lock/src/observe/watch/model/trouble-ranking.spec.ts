@@ -1,6 +1,6 @@
 import type { LockView } from './lock-view.js';
 import { waitingBehind } from '../../../contracts/lock-list.js';
-import { troubled } from './trouble-ranking.js';
+import { findTroubled } from './trouble-ranking.js';
 
 const MINUTE = 60_000;
 
@@ -32,8 +32,8 @@ function lane(
   };
 }
 
-function lookAt(...lanes: readonly LockView[]): readonly (string | undefined)[] {
-  const found = troubled(new Map(lanes.map((each) => [each.key, each])));
+function lookAt(...views: readonly LockView[]): readonly (string | undefined)[] {
+  const found = findTroubled(new Map(views.map((each) => [each.key, each])));
   return found.map(({ key, trouble, behind }) => [key, trouble, behind].filter(Boolean).join(' '));
 }
 
@@ -78,7 +78,7 @@ describe('a lock', () => {
       lane('import', 6 * MINUTE, [5 * MINUTE]),
     ];
     expect(lookAt(...locks)).toEqual(['import stuck', 'catalog stuck behind import', 'stock crowded']);
-    const found = troubled(new Map(locks.map((each) => [each.key, each])));
+    const found = findTroubled(new Map(locks.map((each) => [each.key, each])));
     expect(found.map((each) => waitingBehind(each, found))).toEqual([3, 2, 3]);
   });
 
@@ -90,8 +90,8 @@ describe('a lock', () => {
         lane('import', 5 * MINUTE, [200], other),
         lane('catalog', 100, [90], { ...other, waitsFor: ['import'] }),
       ],
-    ].map((lanes) => new Map(lanes.map((each) => [each.key, each])));
-    expect(troubled(...strategies).map(({ strategy, key }) => `${strategy} ${key}`)).toEqual([
+    ].map((views) => new Map(views.map((each) => [each.key, each])));
+    expect(findTroubled(...strategies).map(({ strategy, key }) => `${strategy} ${key}`)).toEqual([
       'other import',
       'other catalog',
       'default stock',

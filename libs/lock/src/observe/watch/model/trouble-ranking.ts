@@ -12,7 +12,7 @@ import { wasReleased } from './formatting.js';
 export const MIN_STUCK = 30_000;
 const STUCK_FACTOR = 3;
 /** A lock counts as crowded when calls wait longer than this, and longer than two normal holds. */
-export const MIN_CROWDED = 1_000;
+export const MIN_CROWDED_MS = 1_000;
 const CROWDED_FACTOR = 2;
 const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded'];
 
@@ -21,16 +21,16 @@ const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded
  *
  * @param strategies - for each strategy, its lock views by key
  */
-export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
-  const found = strategies.flatMap((lanes) =>
-    [...lanes.values()].flatMap((lane) => {
-      const behind = isContended(lane) ? stuckBehind(lane, lanes, new Map()) : undefined;
-      const trouble = behind === undefined ? troubleOf(lane) : 'stuck behind';
-      return trouble === undefined ? [] : [{ ...lane, trouble, behind }];
+export function findTroubled(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
+  const found = strategies.flatMap((views) =>
+    [...views.values()].flatMap((view) => {
+      const behind = isContended(view) ? stuckBehind(view, views, new Map()) : undefined;
+      const trouble = behind === undefined ? troubleOf(view) : 'stuck behind';
+      return trouble === undefined ? [] : [{ ...view, trouble, behind }];
     }),
   );
   const blocked = found.filter(({ behind }) => behind !== undefined);
-  const calls = new Map(found.map((lane) => [lane, waitingBehind(lane, blocked)]));
+  const calls = new Map(found.map((view) => [view, waitingBehind(view, blocked)]));
   const sorted = found.sort(
     (one, other) =>
       rankOf(one) - rankOf(other) ||
@@ -39,12 +39,12 @@ export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]
       // The locks of a deadlock or of a full pool all rank the same. Sort them by key, or a different one would be on top at each update.
       ((one.behind ?? one.starves) === undefined ? 0 : one.key.localeCompare(other.key)),
   );
-  const behind = sorted.filter((lane) => lane.behind !== undefined);
+  const behind = sorted.filter((view) => view.behind !== undefined);
   const inOrder = new Set<LockView>();
-  const add = (lane: LockView): void => {
-    if (inOrder.has(lane)) return;
-    inOrder.add(lane);
-    behind.filter((other) => isBehind(other, lane)).forEach(add);
+  const add = (view: LockView): void => {
+    if (inOrder.has(view)) return;
+    inOrder.add(view);
+    behind.filter((other) => isBehind(other, view)).forEach(add);
   };
   sorted.forEach(add);
   return [...inOrder];
@@ -54,14 +54,15 @@ export function troubled(...strategies: readonly ReadonlyMap<string, LockView>[]
  * Sorts all locks by importance, so that a truncated list keeps those that matter. Locks in trouble come first, then those with the most
  * waiters, then the oldest long holds, and then leaders.
  */
-export function worstFirst(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
-  const worst = troubled(...strategies);
+export function sortWorstFirst(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
+  const worst = findTroubled(...strategies);
   const nameOf = ({ strategy, key }: LockView): string => `${strategy} ${key}`;
   const known = new Set(worst.map(nameOf));
-  const callsOf = (lane: LockView): number => (lane.isLed === true || isFollowed(lane) ? 0 : lane.waiting);
+  const callsOf = (view: LockView): number =>
+    view.isLed === true || hasLeaderCandidate(view) ? 0 : view.waiting;
   const others = strategies
-    .flatMap((lanes) => [...lanes.values()])
-    .filter((lane) => !known.has(nameOf(lane)))
+    .flatMap((views) => [...views.values()])
+    .filter((view) => !known.has(nameOf(view)))
     .sort(
       (one, other) =>
         callsOf(other) - callsOf(one) || longHoldOf(other) - longHoldOf(one) || other.waiting - one.waiting,
@@ -81,15 +82,15 @@ export function longHoldOf({ holders, isLed }: LockView): number {
  *
  * @param isAlone - whether there may be other processes that were not queried
  */
-export function needsStore(lane: LockView, isAlone: boolean): boolean {
-  if (lane.holders.length > 0) return isAlone && isStuck(lane) && !isWanted(lane);
-  const isMoving = lane.waiting > 0 && lane.past.some(({ to }) => to < MIN_STUCK);
-  return isWanted(lane) && !isMoving && !isFollowed(lane);
+export function needsStore(view: LockView, isAlone: boolean): boolean {
+  if (view.holders.length > 0) return isAlone && isStuck(view) && !isWanted(view);
+  const isMoving = view.waiting > 0 && view.past.some(({ to }) => to < MIN_STUCK);
+  return isWanted(view) && !isMoving && !hasLeaderCandidate(view);
 }
 
 /** A lock that an operator has released by force stays listed as lost for 15 minutes. It is ranked after all trouble that still goes on. */
-function rankOf(lane: LockView & { readonly trouble: LockTrouble }): number {
-  return wasReleased(lane) ? RANKS.length : RANKS.indexOf(lane.trouble);
+function rankOf(view: LockView & { readonly trouble: LockTrouble }): number {
+  return wasReleased(view) ? RANKS.length : RANKS.indexOf(view.trouble);
 }
 
 /** For how long a lock has been held, if its holder keeps a database connection that other calls are waiting for. Otherwise 0. */
@@ -97,15 +98,15 @@ function starvingFor({ starves, holders }: LockView): number {
   return starves === undefined || starves.calls === 0 ? 0 : (holders[0]?.held ?? 1);
 }
 
-function isFollowed({ queue }: LockView): boolean {
+function hasLeaderCandidate({ queue }: LockView): boolean {
   return queue[0]?.label === LEADER;
 }
 
-function troubleOf(lane: LockView): LockTrouble | undefined {
-  if (isWanted(lane) && isStuck(lane)) return 'stuck';
+function troubleOf(view: LockView): LockTrouble | undefined {
+  if (isWanted(view) && isStuck(view)) return 'stuck';
   // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from a loss. Both show as lost.
-  if (lane.isLost) return 'lost';
-  return isCrowded(lane) ? 'crowded' : undefined;
+  if (view.isLost) return 'lost';
+  return isCrowded(view) ? 'crowded' : undefined;
 }
 
 /**
@@ -115,17 +116,17 @@ function troubleOf(lane: LockView): LockTrouble | undefined {
  * @param visited - the keys seen so far. The value is true while a key is on the current path, so meeting such a key again is a deadlock.
  */
 function stuckBehind(
-  lane: LockView,
-  lanes: ReadonlyMap<string, LockView>,
-  passed: Map<string, boolean>,
+  view: LockView,
+  views: ReadonlyMap<string, LockView>,
+  visited: Map<string, boolean>,
 ): string | undefined {
-  passed.set(lane.key, true);
-  const behind = lane.waitsFor?.find((key) => {
-    const next = lanes.get(key);
+  visited.set(view.key, true);
+  const behind = view.waitsFor?.find((key) => {
+    const next = views.get(key);
     if (next === undefined) return false;
-    return passed.get(key) ?? (isStuck(next) || stuckBehind(next, lanes, passed) !== undefined);
+    return visited.get(key) ?? (isStuck(next) || stuckBehind(next, views, visited) !== undefined);
   });
-  passed.set(lane.key, false);
+  visited.set(view.key, false);
   return behind;
 }
 
@@ -146,17 +147,17 @@ function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts =
  * Like `isWanted`, but also true if a call has waited recently. That bridges the moment after one waiter got the lock and before the next
  * comes.
  */
-function isContended(lane: LockView): boolean {
-  return isWanted(lane) || lane.activity.waited.slice(-RECENT / STEP).some((calls) => calls > 0);
+function isContended(view: LockView): boolean {
+  return isWanted(view) || view.activity.waited.slice(-RECENT / STEP).some((calls) => calls > 0);
 }
 
 /**
  * Whether a lock is held for far too long. If it has several holders, the latest one counts, because calls still get in while any holder is
  * quick. A leader is never stuck, because it holds its lock for a long time on purpose.
  */
-function isStuck(lane: LockView): boolean {
-  const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = lane;
-  if (lane.isLed === true) return false;
+function isStuck(view: LockView): boolean {
+  const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
+  if (view.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
   // The store doesn't know the age of another server's hold with `quorumLock()`, or with `typeormLock()` on MySQL and MariaDB. The age is
   // then taken to be the time for which calls have waited or found the lock busy, without any call getting it. Skipped jobs don't count
@@ -167,12 +168,12 @@ function isStuck(lane: LockView): boolean {
   return held > MIN_STUCK && held > STUCK_FACTOR * normalHold;
 }
 
-function isCrowded(lane: LockView): boolean {
-  const { waiters, waiting, normalHold = 0 } = lane;
-  if (lane.isLed === true || lane.isStarved === true) return false;
-  if (lane.starves !== undefined || isBlocking(lane)) return true;
+function isCrowded(view: LockView): boolean {
+  const { waiters, waiting, normalHold = 0 } = view;
+  if (view.isLed === true || view.isStarved === true) return false;
+  if (view.starves !== undefined || isBlocking(view)) return true;
   const longest = longestWait(waiters);
-  return waiting > 1 && longest > MIN_CROWDED && longest > CROWDED_FACTOR * normalHold;
+  return waiting > 1 && longest > MIN_CROWDED_MS && longest > CROWDED_FACTOR * normalHold;
 }
 
 /**
@@ -190,7 +191,7 @@ function isBlocking({
   const held = Math.min(
     ...holders.map((holder) => (holder.label === HELD_AT_LEAST ? 0 : (holder.held ?? 0))),
   );
-  if (holders.length === 0 || held <= MIN_CROWDED) return false;
+  if (holders.length === 0 || held <= MIN_CROWDED_MS) return false;
   if (timeouts.some(({ to }) => to < Math.min(held, RECENT))) return true;
   if (waiting > 0 && held > MIN_STUCK && (held > normalHold || longestWait(waiters) > MIN_STUCK)) return true;
   // Other servers always skip the tick that started this run. Only the skip of a later tick is a sign of a hang.
