@@ -1,5 +1,6 @@
 /**
- * The command `clear-typeorm`.
+ * The CLI command `clear-typeorm`. It deletes the rows that `typeormLock()` has left in the lock table, so that an application can switch
+ * to another strategy.
  *
  * With `--json`, `clear-typeorm` counts the rows `found`, `deleted` and `left`, the last as `locked`, `heldAtLeast` and `ticks`. `cleared`
  * is false if a key was still locked, or the user didn't confirm.
@@ -20,7 +21,7 @@ import type { Surroundings } from './command-io.js';
 import { inTime, UnreachableError, unusable } from './unreachable.js';
 
 /**
- * Runs `clear-typeorm`. `typeorm-rows.ts` says why the rows can go.
+ * Runs `clear-typeorm`. `typeorm-rows.ts` says why it is safe to delete the rows.
  *
  * @throws {UnreachableError}
  * @throws {UsageError}

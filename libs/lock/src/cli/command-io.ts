@@ -1,12 +1,12 @@
-/** The input, output and environment of a command. */
+/** The input, output and environment of the CLI. `main.ts` passes those of the process, and tests pass their own. */
 export interface Surroundings {
   readonly environment: NodeJS.ProcessEnv;
   readonly version: string;
-  /** Prints the answer, which may be for a program. */
+  /** Prints the command's result, which another program may read. */
   print(text: string): void;
   /** Prints errors and questions, which are for people. */
   say(text: string): void;
-  /** Asks a question that is answered by yes or no; absent without a terminal. */
+  /** Asks the user a yes-or-no question. Absent without a terminal. */
   readonly ask?: (question: string) => Promise<boolean>;
   /** Ends `list --watch`. */
   readonly signal?: AbortSignal;

@@ -4,7 +4,7 @@ import { schemaScript } from './schema-script.js';
 import type { Surroundings } from './command-io.js';
 import { UnreachableError } from './unreachable.js';
 
-/** Runs one command, and leaves nothing open behind it. */
+/** Parses the CLI's arguments, runs the command that they name, and returns the exit code. No connection stays open afterwards. */
 export async function runCommand(args: readonly string[], surroundings: Surroundings): Promise<ExitCode> {
   try {
     const command = readCommandLine(args, surroundings.environment);

@@ -1,6 +1,6 @@
 /**
- * The commands `jobs` and `forget-job`. They use the records of jobs in the store, so a monitor notices a missed run even if no server is
- * up.
+ * The CLI commands `jobs` and `forget-job`. They read the job records directly from the store, so a monitor notices a missed run even if no
+ * server is up.
  */
 import type { JobRecord } from '../contracts/job-record.js';
 import { printable } from '../contracts/keys/lock-key.js';
@@ -27,7 +27,7 @@ export function runOnJobs(command: JobCommand, surroundings: Surroundings): Prom
 }
 
 class JobsCommand {
-  /** The command doesn't know the application's names of strategies, so every record shows `default`. */
+  /** The CLI doesn't know the application's names of strategies, so every record shows `default`. */
   private readonly strategies = { names: ['default'], get: () => this.store.strategy };
 
   constructor(

@@ -1,3 +1,4 @@
+/** Lets the CLI reach the lock table of a SQL database without an ORM, through the drivers of `sqlLock()`. */
 import { errorText } from '../sql/failures.js';
 import { type LockTable, lockTableIn } from '../sql/lock-table.js';
 import { MYSQL } from '../sql/mysql/mysql.js';
@@ -10,7 +11,7 @@ import { sourceOfUrl } from '../stores/sql/drivers/url-source.js';
 import { type StoreAddress, UsageError } from './command-line.js';
 import { databaseAt } from './store.js';
 
-/** The way to the lock table, by a driver of `sqlLock()`. */
+/** What the CLI needs to send statements to the lock table. */
 export interface LockTableAccess {
   readonly sql: SqlDatabase;
   readonly table: LockTable;
@@ -18,13 +19,13 @@ export interface LockTableAccess {
 }
 
 /**
- * @param user - begins the message of an error
- * @throws {UsageError} the driver is not installed, or refuses the address.
+ * @param user - the name with which an error message begins, such as `The command`
+ * @throws {UsageError} the driver is not installed, or rejects the address.
  */
 export function lockTableAt(address: StoreAddress, user: string): LockTableAccess {
   const { url, options } = databaseAt(address);
   const isPostgres = address.urls[0].kind === 'postgres';
-  // What the command uses is the same on MariaDB.
+  // The statements that the CLI uses are the same on MariaDB.
   const sql = isPostgres ? POSTGRES : MYSQL;
   try {
     const source = sourceOfUrl({ ...address.urls[0], href: url }, options);

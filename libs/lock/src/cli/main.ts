@@ -7,7 +7,8 @@ import { ExitCode } from './command-line.js';
 import type { Surroundings } from './command-io.js';
 
 /*
- * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an application:
+ * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an
+ * application:
  *
  *     main.ts               the process: its output, its terminal, its exit code
  *       command.ts          chooses the command
@@ -17,11 +18,11 @@ import type { Surroundings } from './command-io.js';
  *           text.ts         what is printed
  *         jobs-command.ts   jobs and forget-job
  *           jobs-text.ts    what is printed
- *         with-store.ts     opens the store for those two, and explains its failures
- *           store.ts        what they need of it: redis-store.ts or sql-store.ts
+ *         with-store.ts     opens the store for the lock and job commands, and explains its failures
+ *           store.ts        what those commands need of a store: redis-store.ts or sql-store.ts
  *         clear-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
- *         lock-table-access.ts  the way to the lock table, for that and sql-store.ts
- *         unreachable.ts    time-outs and failures of a store
+ *         lock-table-access.ts  reaches the lock table, for clear-typeorm and sql-store.ts
+ *         unreachable.ts    timeouts and failures of a store
  */
 
 /** A connection that can't be closed must not keep the shell waiting (milliseconds). */
@@ -39,7 +40,7 @@ async function main(): Promise<ExitCode> {
 }
 
 function surroundings(): Surroundings {
-  // Ends `list --watch`. Other commands go on, because their exit code is an answer too.
+  // Ends `list --watch`. Other commands go on, because their exit code is a result too.
   const readerLeft = new AbortController();
   for (const output of [process.stdout, process.stderr]) {
     output.on('error', (error: NodeJS.ErrnoException) => {

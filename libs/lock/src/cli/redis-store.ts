@@ -4,7 +4,7 @@ import { redisLock, type RedisLockOptions } from '../stores/redis/redis-lock.js'
 import type { StoreAddress } from './command-line.js';
 import { strategyOf, tlsOptionsOf, type Store } from './store.js';
 
-/** The locks of `redisLock()`. */
+/** Gives the CLI access to the locks that `redisLock()` keeps at this address. */
 export function redisStore(address: StoreAddress, sentinelPassword: string | undefined): Store {
   const { prefix = 'lock:', hosts } = address;
   return {

@@ -15,7 +15,10 @@ import { databaseAt, strategyOf, type Store } from './store.js';
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;
 
-/** The locks and notices of `sqlLock()`, and the notices of `typeormLock()`. One of their tables is enough, and the command creates none. */
+/**
+ * Gives the CLI access to the locks in a SQL database: the leases and notices of `sqlLock()`, and the notices of `typeormLock()`. It is
+ * enough that one of their tables exists. The CLI creates no table.
+ */
 export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { hosts, schema } = address;
   const { url, options } = databaseAt(address);
@@ -40,7 +43,10 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     }
   };
   const notices = new NoticeTable(() => ({ sql, table, query }));
-  /** A lease table that the user may not read can have locks. So that is no answer, unless there are notices to show. */
+  /**
+   * A lease table that the user may not read can have locks. So an empty list would mislead, and the command fails unless there are notices
+   * to show.
+   */
   const isForgiven = (error: Error): boolean =>
     isTableError(error) &&
     (lockTable === 'notices' ||

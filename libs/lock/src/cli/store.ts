@@ -1,3 +1,4 @@
+/** What the CLI's commands need of a store, and the helpers that `redis-store.ts` and `sql-store.ts` share. */
 import { readFileSync } from 'node:fs';
 import type { ConnectionOptions } from 'node:tls';
 import type { LockStrategy, LockStrategyFactory } from '../contracts/lock-strategy.js';
@@ -11,9 +12,9 @@ export interface Store {
   readonly name: string;
   /** What to check when a lock is free that should be held. */
   readonly settings: string;
-  /** The only strategies whose locks the command sees there: `redisLock()`. */
+  /** The only strategies whose locks the CLI sees there: `redisLock()`. */
   readonly factory: string;
-  /** What else the command can't see there, and where to find it. */
+  /** What else the CLI can't see there, and where to find it. */
   readonly limitation?: string;
 }
 

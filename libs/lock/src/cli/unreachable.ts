@@ -1,10 +1,11 @@
+/** Turns a store's failure or timeout into the error that the CLI prints, with a hint at the flag that helps. */
 import { maskSettings } from '../utils/secrets.js';
 import type { Command } from './command-line.js';
 
-/** The store gave no useful answer. */
+/** The store did not respond in time, or can't be used. */
 export class UnreachableError extends Error {}
 
-/** @throws {UnreachableError} the store did not answer within `--timeout`. */
+/** @throws {UnreachableError} the store did not respond within `--timeout`. */
 export async function inTime<T>(
   answer: Promise<T>,
   { timeout, address: { hosts } }: Pick<Command, 'timeout' | 'address'>,
@@ -23,7 +24,7 @@ export async function inTime<T>(
   }
 }
 
-/** What the command has for the options that an error of the library names. */
+/** An error of the library names options of the application. These hints name the CLI's flags for the same settings. */
 const HINTS: readonly (readonly [RegExp, string])[] = [
   [/is a node of a Cluster/, 'Here that is --cluster.'],
   [
@@ -32,7 +33,7 @@ const HINTS: readonly (readonly [RegExp, string])[] = [
   ],
 ];
 
-/** @param name - begins the sentence: `Redis` */
+/** @param name - the name of the store, with which the message begins, such as `Redis` */
 export function unusable(name: string, hosts: string, reason: string, advice?: string): UnreachableError {
   const hints = HINTS.filter(([sign]) => sign.test(reason)).map(([, hint]) => hint);
   if (advice !== undefined) hints.push(advice);

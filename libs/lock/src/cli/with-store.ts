@@ -1,3 +1,4 @@
+/** Opens the store for a command, closes it afterwards, and turns the store's failures into errors for the terminal. */
 import { Logger } from '@nestjs/common'; // oxlint-disable-line no-restricted-imports
 import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
 import { isTableError } from '../contracts/internal/table-errors.js';
@@ -8,13 +9,13 @@ import { inTime, unusable } from './unreachable.js';
 
 type Access = Pick<Command, 'address' | 'timeout'>;
 
-/** Gives the work the store that a command names, and closes that afterwards. */
+/** Opens the store that the command names, runs the work with it, and closes the store afterwards. */
 export async function withStore<T>(
   command: Access,
   surroundings: Surroundings,
   work: (store: Store) => Promise<T>,
 ): Promise<T> {
-  // The log lines of the strategy would mix with the answer.
+  // The log lines of the strategy would mix with the command's output.
   Logger.overrideLogger(false);
   const store = await storeOf(command, surroundings);
   try {
@@ -39,7 +40,7 @@ async function storeOf({ address, timeout }: Access, { environment }: Surroundin
   }
 }
 
-/** @throws {UnreachableError} the store could not be asked, or did not answer in time. */
+/** @throws {UnreachableError} the store could not be queried, or did not respond in time. */
 export async function answerOf<T>(
   answer: Promise<T>,
   command: Access,
@@ -50,7 +51,7 @@ export async function answerOf<T>(
   } catch (error) {
     if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) throw error;
     const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
-    // That option is the command's, and not the application's.
+    // That option is the CLI's, and not the application's.
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
     const advice = error instanceof LockConfigurationError && factory === undefined ? limitation : undefined;
     // It comes before the advice to create the table, which would show no lock of another strategy.
