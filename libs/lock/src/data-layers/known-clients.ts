@@ -1,4 +1,4 @@
-/** The list of the clients other than TypeORM. A new one is added here. */
+/** Lists the database clients other than TypeORM that the library supports, and recognizes them. Add a new client here. */
 import { attempt } from '../utils/provider-proxies.js';
 import type {
   ClientWatch,
@@ -21,7 +21,10 @@ import { SEQUELIZE_WATCH } from './sequelize/watch.js';
 
 const WATCHES = [MIKRO_ORM_WATCH, SEQUELIZE_WATCH, PRISMA_WATCH, KNEX_WATCH, KYSELY_WATCH, DRIZZLE_WATCH];
 
-/** Watches a provider that is a client. One of Prisma, Drizzle, Knex or Kysely may also be in a plain field. */
+/**
+ * If a provider is a database client, patches it with its `watch.ts`. A client of Prisma, Drizzle, Knex or Kysely may also be in a plain
+ * field of the provider.
+ */
 export function watchClientsOf(provider: unknown, integrations?: LockIntegrations): void {
   if (Object(provider) !== provider || Array.isArray(provider) || ArrayBuffer.isView(provider)) return;
   const fields = attempt(() => Object.values(Object.getOwnPropertyDescriptors(provider))) ?? [];
@@ -40,7 +43,10 @@ function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[]
   return WATCHES.filter(({ integration }) => integrations[integration] !== false);
 }
 
-/** For `clsTransactions()`. Each makes a client's statements pass the guards, and returns what all forms of that client share. */
+/**
+ * For `clsTransactions()`. Each function makes a client's statements pass the guards, and returns an object that identifies the client and
+ * all its copies.
+ */
 export const GUARDS = { Prisma: guardPrisma, Drizzle: guardDrizzle, Knex: guardKnex, Kysely: guardKysely };
 
 /** The first whose method for raw SQL an object has is its client. */

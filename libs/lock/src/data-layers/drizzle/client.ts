@@ -1,3 +1,7 @@
+/**
+ * Describes Drizzle as a `KnownClient`, and wraps each `tx` so that its queries and savepoints pass the transaction's gate. Both
+ * `clsTransactions()` and `drizzleTransactions()` use this.
+ */
 import { type Method } from '../../utils/wrap-method.js';
 import { familyOf, type Prepared, type Query } from './private-members.js';
 import type { QueryGate } from '../../contracts/data-layer.js';
@@ -62,7 +66,7 @@ const NATIVE = Symbol('native methods');
 /** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
 export const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
 
-/** The methods of a statement that send it, and answer with a promise. */
+/** The methods of a statement that send it, and return a promise. */
 export const SENDING = ['execute', 'all'] as readonly string[] as readonly 'execute'[];
 
 /** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
@@ -146,6 +150,7 @@ export function parametersOf({ params = [] }: Query, values: unknown): readonly 
   });
 }
 
+/** Returns a replacement for the method `name` of a `tx`'s session. The statements that the replacement prepares pass the gate. */
 export function routePrepare(
   name: string,
   tx: Drizzle,

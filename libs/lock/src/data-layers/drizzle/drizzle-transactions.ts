@@ -1,3 +1,4 @@
+/** `drizzleTransactions()`, the public factory that provides `transaction: true` for an injected Drizzle client. */
 import type { InjectionToken } from '@nestjs/common';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import type { Settings } from '../../contracts/options/settings.js';
@@ -32,7 +33,7 @@ export interface DrizzleTransaction {
  * Needs the table `distributed_lock` in PostgreSQL, MariaDB or MySQL: `docs/orms/drizzle.md` has its schema.
  *
  * @param token - the injection token of the client, such as `'DRIZZLE'`
- * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected stops the application's start.
+ * @throws {LockConfigurationError} the token or an option can't work. A client that can't be protected fails the application's startup.
  *
  * @publicApi
  */

@@ -1,3 +1,5 @@
+/** Works around two ways in which Drizzle's `iterator()` hangs a transaction on `mysql2`. */
+
 /** A connection of `mysql2`. Other drivers may have no events. */
 export interface Connection {
   on?(event: 'error', listener: (error: Error) => void): unknown;

@@ -56,7 +56,10 @@ export const DRIZZLE_WATCH: ClientWatch = {
   isOpenTransaction: (tx) => hasMethods(tx, 'rollback') && typeof tx['nestedIndex'] === 'number',
 };
 
-/** A statement's property for the session that has prepared it, and a session's for its transaction. A `WeakMap` would slow down every query. */
+/**
+ * A statement's property for the session that has prepared it, and a session's for its transaction. A `WeakMap` would slow down every
+ * query.
+ */
 const ORIGIN = Symbol.for('nestjs-distributed-lock:session');
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
@@ -82,7 +85,10 @@ function track(tx: Database, root: Database, own: WatchedTransaction): Database 
   return tx;
 }
 
-/** Returns what all forms of this client share. Call it before `patchQueries`, whose patch must come first for a statement that joins. */
+/**
+ * Makes the statements of a Drizzle client pass the guards. Returns an object that identifies the client and all its copies. Call this
+ * before `patchQueries`, whose patch must run first for a statement that joins a transaction.
+ */
 export function guardDrizzle(client: object): object | undefined {
   const root = rootOf(client);
   sendLazyQueriesOutside();
@@ -97,7 +103,7 @@ export function guardDrizzle(client: object): object | undefined {
   for (const method of SENDING) {
     guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
-      // A question through the pool could wait for the connection of the statement's own transaction.
+      // A query through the pool could wait for the connection of the statement's own transaction.
       const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
       return {
         statement: self.queryString ?? self.query.sql,

@@ -39,7 +39,10 @@ export const KNEX_WATCH: ClientWatch = {
 /** By their connections, because each savepoint has a client of its own. */
 const byConnection = processGlobal('knex', () => new WeakMap<object, WatchedTransaction>());
 
-/** Returns what all forms of this client share. `withUserParams()` copies the options. */
+/**
+ * Makes the statements of a Knex instance pass the guards. Returns an object that identifies the instance and all its copies. The options
+ * can't serve as that object, because `withUserParams()` copies them.
+ */
 export function guardKnex(knex: object): object {
   const { client } = knex as Knex;
   guardClass(client, 'query', (self: Knex['client'], [connection, query]: [object, Query], send) => ({
@@ -56,7 +59,7 @@ export function trackKnex(given: object, isolation?: unknown): WatchedTransactio
   const tx = given as Knex;
   const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
   const own = new WatchedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
-  // Each of its statements asks for the connection too, and gets it later.
+  // Each of its statements requests the connection too, and gets it later.
   tx.client
     .acquireConnection()
     .then((connection) => byConnection.set(connection as object, own))

@@ -1,3 +1,7 @@
+/**
+ * Describes Kysely as a `KnownClient`, and wraps each `tx` so that its queries pass the transaction's gate. Both `clsTransactions()` and
+ * the data layer for MikroORM 7 use this.
+ */
 import { withText, type ClientGate, type KnownClient } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import type { SqlFamily } from '../../sql/statements.js';
@@ -73,7 +77,7 @@ export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
   startTransaction?(): object;
 }
 
-/** Gets all that one transaction sends. */
+/** Callbacks that intercept everything that one transaction sends. */
 export interface Tap {
   readonly purpose: 'watch' | 'gate';
   query(send: (query: object) => Promise<unknown>, query: Query, by: Executor, more: unknown[]): unknown;
@@ -85,7 +89,7 @@ export interface Tap {
   beforeBegin?(): void;
 }
 
-/** Wraps this one transaction, and each copy that it makes. */
+/** Makes one transaction, and each copy that it makes, send its statements through the interceptor. */
 export function tapKysely(tx: Kysely, tap: Tap): Kysely {
   tapExecutor(tx.getExecutor(), tap);
   for (const name of COPIES) wrapMethod(tx, name, (copy, args) => tapKysely(copy(...args) as Kysely, tap));

@@ -41,7 +41,7 @@ export const KYSELY_WATCH: ClientWatch = {
     !tx['isRolledBack'],
 };
 
-/** Returns what all forms of this client share. */
+/** Makes the statements of a Kysely instance pass the guards. Returns an object that identifies the instance and all its copies. */
 export function guardKysely(client: object): object {
   const executor = (client as Kysely).getExecutor();
   guardClass(executor, 'executeQuery', (self: Executor, [query]: [Query], send) => ({

@@ -1,3 +1,4 @@
+/** The lock table as an entity of MikroORM, so that the application's migrations create the table. */
 import { EntitySchema } from '@mikro-orm/core';
 
 export const TABLE_NAME = 'distributed_lock';

@@ -10,10 +10,10 @@
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
  * | the class `UnitOfWork`                   | `lock` and `commit`                 | below                               |
  *
- * `begin` shows which isolation level a transaction asks for, and the cache is bypassed inside locks. The accessors show which changes a
+ * `begin` shows which isolation level a transaction requests, and the cache is bypassed inside locks. The accessors show which changes a
  * locked method makes, so that a rollback undoes only those. `populate` lets a method and its caller use different `populateWhere` filters.
  *
- * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads take a note of that
+ * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads record the condition
  * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
  */
 import {

@@ -1,4 +1,4 @@
-/** All that the library uses of MikroORM beyond its documented API. {@link checkMembers} refuses a version that lacks any of it. */
+/** All that the library uses of MikroORM beyond its documented API. {@link checkMembers} throws for a version that lacks any of it. */
 import {
   Collection,
   EntityFactory,
@@ -67,7 +67,7 @@ export const isManaged = (entity: object): boolean => stateOf(entity).__managed 
 export const isBeingFlushed = (entity: object): boolean => stateOf(entity).__processing;
 /** Where MikroORM's accessors keep their values. */
 export const accessorValuesOf = (entity: object): Data => stateOf(entity).__data;
-/** A read by id asks the database if one of its properties is not among these names. */
+/** A read by id queries the database if one of its properties is not among these names. */
 export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__loadedProperties;
 /** The values that the row had when it was last read or flushed. A new entity has none. */
 export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
@@ -77,7 +77,7 @@ export const schemaOf = (entity: object): string | undefined =>
 export const hasFixedSchema = ({ schema }: Pick<EntityMetadata, 'schema'>): boolean =>
   (schema ?? '*') !== '*';
 
-/** The same for all entities of one table in one schema. */
+/** A key that is equal for all entities of one table in one schema. */
 export function tableOf(entity: object): string {
   const { __meta: meta, __schema: schema, __platform: platform } = stateOf(entity);
   return `${meta.root._id} ${schema ?? meta.root.schema ?? platform.getDefaultSchemaName()}`;
@@ -150,7 +150,7 @@ export function dropFromIdentityMap(em: EntityManager, entities: readonly object
     for (const [hash, entity] of store) if (dropped.has(entity)) store.delete(hash);
 }
 
-/** MikroORM 6.4 has no getter for it. */
+/** The entity loader of an entity manager. MikroORM 6.4 has no getter for it. */
 export function loaderOf(em: EntityManager): EntityLoader {
   return (Reflect.get(em, 'entityLoader') as EntityLoader | undefined) ?? em.getEntityLoader();
 }
@@ -163,7 +163,7 @@ export interface Hint {
   /** Ends with `:ref` if only keys are wanted. */
   readonly field: string;
   readonly children?: readonly Hint[];
-  /** Whether `*` has asked for everything below the relation. */
+  /** Whether `*` has requested everything below the relation. */
   readonly all?: boolean;
   /** Whether MikroORM has added the hint, to apply a filter. */
   readonly filter?: boolean;
@@ -199,7 +199,10 @@ export function queryOf(builder: object): Query {
   return (Reflect.get(builder, 'state') ?? ofVersion6()) as Query;
 }
 
-/** Any query builder, because the package of its class differs by version. An ORM without entities has none. */
+/**
+ * Creates any query builder, to find its class: the package that exports the class differs by version. Undefined if the ORM has no
+ * entities.
+ */
 export function sampleBuilder(em: EntityManager): object | undefined {
   const meta = [...em.getMetadata()].find(({ primaryKeys, abstract }) => primaryKeys.length > 0 && !abstract);
   const driver = em.getDriver() as unknown as { createQueryBuilder(name: unknown): object };

@@ -1,4 +1,4 @@
-/** The transactions of MikroORM 6. It begins and ends those of Knex by hand, and awaits their `executionPromise`. */
+/** Makes the transactions of MikroORM 6 pass the gate. MikroORM 6 uses manual transactions of Knex, and awaits their `executionPromise`. */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { nativesOf, routeKnex, type Knex } from '../knex/client.js';
@@ -28,9 +28,9 @@ export function routeKnexTx(
     };
   };
   route(tx, gate);
-  // Knex takes no more statements once it has asked for its COMMIT, so that one can't wait at the gate.
+  // Knex takes no more statements once it has requested its COMMIT, so that one can't wait at the gate.
   const { query } = tx.client;
-  // Knex's `rollback()` doesn't reject, so only its statement shows a time-out.
+  // Knex's `rollback()` doesn't reject, so only its statement shows a timeout.
   const sendRollback: typeof query = (...args) => {
     const send = (): Promise<unknown> => nativesOf(tx).query(...args);
     return (gate as ClientGate<Knex>).rollBackOrDiscard?.(send) ?? send();
@@ -44,7 +44,7 @@ export function routeKnexTx(
     };
     return gate.query(word, send, send);
   };
-  // After a refused commit, only the rollback gives the connection back.
+  // After the gate has rejected a commit, only the rollback releases the connection.
   const commit = (): Promise<unknown> =>
     end('commit', keep).catch((error: unknown) => end('rollback', undo).finally(() => Promise.reject(error)));
   endWith(tx, commit, (error) => end('rollback', () => undo(error)));

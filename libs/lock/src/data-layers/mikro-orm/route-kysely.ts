@@ -1,4 +1,6 @@
-/** The transactions of MikroORM 7. It begins and ends those of Kysely by hand, and names savepoints by their depth. */
+/**
+ * Makes the transactions of MikroORM 7 pass the gate. MikroORM 7 uses manual transactions of Kysely, and names savepoints by their depth.
+ */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { handleRegistry } from '../../transactions/handle-registry.js';
@@ -14,7 +16,7 @@ interface Savepoint {
   /** What MikroORM or the application calls it. Parallel ones may have the same name. */
   readonly name: string | undefined;
   readonly sentName: string;
-  /** The answer to its first ROLLBACK TO, once that is sent. */
+  /** The response to its first ROLLBACK TO, once that is sent. */
   rollback?: Promise<unknown>;
 }
 

@@ -1,4 +1,7 @@
-/** MikroORM with or without its data layer. Its statements pass the guards in its own client, which is Knex in version 6, and Kysely in 7. */
+/**
+ * What the library wraps in MikroORM, with or without its data layer. MikroORM's statements pass the guards in the client that it uses
+ * internally, which is Knex in version 6, and Kysely in version 7.
+ */
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { LockError } from '../../contracts/lock-error.js';
 import { hasMethods } from '../../utils/private-members.js';
@@ -28,7 +31,10 @@ export const MIKRO_ORM_WATCH: ClientWatch = {
   isOpenTransaction: () => false,
 };
 
-/** Returns what all forms of its client share. Not at the start, because MikroORM makes that client late, and again when it reconnects. */
+/**
+ * Makes the statements of MikroORM's internal client pass the guards. Returns an object that identifies the client and all its copies. This
+ * can't be done once at startup, because MikroORM creates the client late, and again when it reconnects.
+ */
 export function guardMikroOrm(connection: { getKnex?(): object; getClient?(): object }): object | undefined {
   if (connection.getKnex !== undefined) return guardKnex(connection.getKnex());
   const client = connection.getClient?.();

@@ -1,7 +1,7 @@
 /**
  * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `./query-runs.ts`.
  *
- * A query remembers its first answer, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
+ * A query remembers its first result, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
  * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
  */
 import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
@@ -19,9 +19,9 @@ interface Repeat extends Handle {
 
 export class BatchedQueries {
   private readonly runs = new WeakMap<LazyQuery, QueryRuns>();
-  /** Where each request under a lock has run, by its answer. Its query may come into a batch later. */
+  /** Where each request under a lock has run, by the promise of its result. Its query may come into a batch later. */
   private readonly levels = new WeakMap<PromiseLike<unknown>, Level>();
-  /** The savepoints that have asked for a query, and have not got a request for it. */
+  /** The savepoints that have started a query, and have not got a request for it. */
   private readonly unused = new WeakSet<Handle>();
 
   /** @param joined - gives the handle of the transaction that the running code joins */
@@ -37,7 +37,7 @@ export class BatchedQueries {
       : request;
   }
 
-  /** Passes the answer on. */
+  /** Records the level in which a request runs, and returns `result`. */
   noteAnswer(handle: Handle | undefined, answer: Promise<unknown>): Promise<unknown> {
     const level = levelIn(handle);
     if (level !== undefined) this.levels.set(answer, level);
@@ -54,7 +54,7 @@ export class BatchedQueries {
     return results;
   }
 
-  /** If the query was awaited before, Prisma answers without a request. */
+  /** If the query was awaited before, Prisma returns its result without a request. */
   private async firstRun(query: LazyQuery, savepoint: Handle): Promise<Run> {
     this.unused.add(savepoint);
     const answer = Promise.resolve(sendIn(savepoint, query));

@@ -1,3 +1,6 @@
+/**
+ * Describes Prisma as a `KnownClient` for `clsTransactions()`, and makes a proxy of each `tx` whose queries pass the transaction's gate.
+ */
 import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
 import type { KnownClient, ParameterGate, Undoable } from '../../contracts/internal/database-client.js';
@@ -36,7 +39,7 @@ const DEFAULT_POOL_SIZE = 10;
 type Members = Record<string | symbol, unknown>;
 type Work = (tx: Members) => Promise<unknown>;
 
-/** Per operation of Prisma: its answer in a batch, which has another `tx`. */
+/** Per operation of Prisma: runs it in a batch, which has another `tx`. */
 const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
 
 /** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
@@ -47,7 +50,7 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
     if (!isOperation(own) || starts.has(own)) return own;
     const runs = new QueryRuns();
     let hasSentOwn = false;
-    // Prisma's own object would repeat its first answer.
+    // Prisma's own object would repeat its first result.
     const send = (): Promise<unknown> => {
       const query = hasSentOwn ? operation(tx) : own;
       hasSentOwn = true;
@@ -67,7 +70,7 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
   };
   const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
     const strays = Array.isArray(given) ? given.filter((each) => !isOperation(each)) : [];
-    // Prisma answers with its own error.
+    // Prisma fails with its own error.
     if (strays.length > 0) return call(tx, '$transaction', [strays]) as Promise<unknown>;
     // The caller may change its array before the savepoint has begun.
     const batch = Array.isArray(given) ? [...(given as object[])] : undefined;
@@ -129,7 +132,10 @@ export function isOperation(value: unknown): value is Members {
   return (value as Members | undefined)?.[Symbol.toStringTag] === 'PrismaPromise';
 }
 
-/** A write can reach other models through their relations. On MariaDB and MySQL, the write of a single row reads it, too. */
+/**
+ * Which tables an operation on a model reads and writes. A write can reach other models through their relations. On MariaDB and MySQL, the
+ * write of a single row reads it, too.
+ */
 export function effectsOf(model: string, action: string): Effects {
   if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };
   return { reads: action.endsWith('Many') ? [] : [model], writes: 'unknown' };

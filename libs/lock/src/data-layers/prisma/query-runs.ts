@@ -1,16 +1,17 @@
 /**
- * When a lazy query of Prisma runs again. Prisma runs it once for all `await`s, and once more in each **batch**, which is a
+ * Decides when a lazy query of Prisma runs again. Prisma runs it once for all `await`s, and once more in each **batch**, which is a
  * `$transaction([...])`. Under a lock, a batch is a savepoint, and shares one run with the `await`s:
  *
  * | its last run                                 | an `await`       | a batch          |
  * | -------------------------------------------- | ---------------- | ---------------- |
- * | was only awaited                             | gets that answer | gets that answer |
- * | was only awaited, and then rolled back       | gets that answer | runs it again    |
- * | has served a batch                           | gets that answer | runs it again    |
+ * | was only awaited                             | gets that result | gets that result |
+ * | was only awaited, and then rolled back       | gets that result | runs it again    |
+ * | has served a batch                           | gets that result | runs it again    |
  * | has served a batch, and was then rolled back | runs it again    | runs it again    |
  * | has failed in a batch                        | gets that error  | runs it again    |
  *
- * The last row is for code that awaits the queries of a failed batch to find the bad one. On PostgreSQL, a second failure would end its call.
+ * The last row is for code that awaits the queries of a failed batch to find the bad one. On PostgreSQL, a second failure would end its
+ * call.
  */
 import type { Undoable } from '../../contracts/internal/database-client.js';
 

@@ -3,7 +3,10 @@ import { isInsideLock } from '../../transactions/state/transaction.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
-/** `@prisma/extension-read-replicas` sends no query of a transaction to a replica. So it alone is told of one. */
+/**
+ * Patches a client that has `@prisma/extension-read-replicas`. That extension sends no query of a transaction to a replica. So inside a
+ * lock, that extension alone is told that the query has a transaction.
+ */
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {

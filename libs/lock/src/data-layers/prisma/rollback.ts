@@ -1,6 +1,7 @@
 /**
- * Prisma gives a connection of `pg` back to the pool when its ROLLBACK has timed out unsent, and the next user commits that work. It
- * shows no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a connection.
+ * If a ROLLBACK times out before it is sent, Prisma releases the connection of `pg` to the pool, and the connection's next user commits the
+ * failed work. Prisma exposes no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a
+ * connection.
  */
 import { READ_TIMEOUT } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
@@ -24,7 +25,7 @@ export function guardRollbacks(client: { readonly _engineConfig?: { readonly ada
 }
 
 /**
- * The adapter's class is not exported, and Prisma may have made its adapter already. So `PrismaPg` is asked for another one, around a
+ * The adapter's class is not exported, and Prisma may have made its adapter already. So `PrismaPg` has to make another one, around a
  * stand-in for the pool. No code of a subclass runs, because that could open a connection.
  */
 async function patchAdapter(factory: Factory): Promise<void> {
@@ -45,7 +46,7 @@ function baseClassOf(factory: Factory): Factory {
 
 function guard(tx: AdapterTransaction): AdapterTransaction {
   const { executeRaw } = tx;
-  // The end of the session is the rollback. After an error, Prisma 6 would never give the connection back, and its pool would shrink.
+  // The end of the session is the rollback. After an error, Prisma 6 would never release the connection, and its pool would shrink.
   const endIfUnanswered = (error: unknown): number => {
     if ((error as Error | undefined)?.message !== READ_TIMEOUT || tx.client?.end === undefined) throw error;
     void tx.client.end();

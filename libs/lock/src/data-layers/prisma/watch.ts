@@ -44,7 +44,7 @@ export const PRISMA_WATCH: ClientWatch = {
 
 const byHandle = processGlobal('prisma', () => new WeakMap<Handle, WatchedTransaction>());
 
-/** Returns what all forms of this client share. */
+/** Makes the requests of a Prisma client pass the guards. Returns an object that identifies the client and all its extended forms. */
 export function guardPrisma(client: object): object {
   const root = rootOf(client) as Client;
   guardClass(root, '_executeRequest', ({ _originalClient: self }: Client, [request]: [Request]) => {

@@ -4,15 +4,15 @@ import { hasConnection } from '../../transactions/state/statement-context.js';
 import type { Transaction } from './sequelize-context.js';
 
 /**
- * Makes `commit()` and `rollback()` wait at the gate, because Sequelize refuses queries from their start on, also those that wait for
- * the connection.
+ * Makes `commit()` and `rollback()` wait at the gate, because Sequelize rejects queries as soon as either method is called, even queries
+ * that already wait for the connection.
  *
  * The application sees `finished` at once. A query that the end waits for sees it only when Sequelize itself sets it, as after a
  * deadlock. Sequelize then refuses to repeat that query by its option `retry`, which would store the write without a transaction.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
-  /** The end that the application has asked for, until Sequelize is told of it, or has rolled back by itself. */
+  /** The end that the application has requested, until Sequelize is told of it, or has rolled back by itself. */
   let delayed: 'commit' | 'rollback' | undefined;
   const set = (value: string | undefined): void => {
     delayed = undefined;
@@ -43,7 +43,7 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     }
     return now(commit)();
   };
-  /** Sequelize rejects a second end. It must see `finished` for that, also if a query asks for that end. */
+  /** Sequelize rejects a second end. It must see `finished` for that, also if a query requests that end. */
   const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
     (delayed ?? tx.finished) ? runAt(undefined, native) : first();
   // A copy of the handle must show the end too, or Sequelize would send its later queries on a released connection.

@@ -1,3 +1,4 @@
+/** A ready-made migration with which an application that uses Sequelize creates the lock table. */
 import { unsupportedDatabase } from '../../sql/databases.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { lockTableIn } from '../../sql/lock-table.js';

@@ -1,3 +1,7 @@
+/**
+ * The options that `prismaTransactions()` and `drizzleTransactions()` share, which say where the application's clients are, and their
+ * checks.
+ */
 import type { InjectionToken } from '@nestjs/common';
 import { checkKnownOptions } from '../../contracts/options/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -78,7 +82,7 @@ function checked(where: string, place: InjectedClient): InjectedClient {
   throw new LockConfigurationError(`${where}: field must be the name of a property, such as 'client'.`);
 }
 
-/** For messages: `DrizzleService.db`. */
+/** The name of a client in messages, such as `DrizzleService.db`. */
 export function labelOf({ token, field }: InjectedClient): string {
   const name = typeof token === 'function' ? token.name : String(token);
   return field === undefined ? name : `${name}.${field}`;

@@ -5,7 +5,10 @@ import { WatchedOrm, type OrmContext } from '../../transactions/layers/observed-
 import type { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { levelAround } from '../../transactions/state/transaction.js';
 
-/** The transactions of one client without a data layer, which gives each callback a `tx`. */
+/**
+ * Tracks the transactions that the application begins on one client without a data layer, so that a lock inside such a transaction lasts
+ * until the commit. The client passes a `tx` to each transaction's callback.
+ */
 export class ClientTransactions implements OrmContext {
   private readonly byTx = new WeakMap<object, WatchedTransaction>();
 

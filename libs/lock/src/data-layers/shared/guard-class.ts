@@ -4,8 +4,8 @@ import { sendWatched, type WatchedSent } from '../../transactions/layers/observe
 import { sendLazyQueriesOutside } from './lazy-queries.js';
 
 /**
- * Makes the statements of a client pass the guards. Its lowest method that sends one is wrapped on its class, because no hook sees the
- * statements of all its copies and transactions.
+ * Makes the statements of a client pass the guards. The client's lowest method that sends a statement is wrapped on the class, because no
+ * hook sees the statements of all the client's copies and transactions.
  *
  * @param sample - an object that has that method
  */

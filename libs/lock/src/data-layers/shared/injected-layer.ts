@@ -1,11 +1,11 @@
 /**
- * What the data layers of Prisma and Drizzle share. Each wraps the one client that the application injects, and asks at every query
+ * What the data layers of Prisma and Drizzle share. Each wraps the one client that the application injects, and checks at every query
  * and transaction whether the running code **joins** a transaction:
  *
  * | the running code is                                   | a query on the client  | a transaction of the client |
  * | ----------------------------------------------------- | ---------------------- | --------------------------- |
  * | in a call with `transaction: true`                    | joins                  | is a savepoint              |
- * | in the client's own transaction, once that has a lock | joins                  | is a savepoint              |
+ * | in the application's transaction, once it has a lock  | joins                  | is a savepoint              |
  * | anywhere else                                         | is left alone          | is the client's own         |
  *
  * Both clients have only transactions around a callback. So each transaction has a frame, and the tree of calls alone tells where

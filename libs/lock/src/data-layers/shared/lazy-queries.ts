@@ -3,12 +3,18 @@ import { runAt } from '../../core/call-tree/frames.js';
 import { addContext } from '../../core/context/ambient-contexts.js';
 import { type AmbientContext } from '../../core/context/ambient-contexts.js';
 
-/** From now on, in the whole process. */
+/**
+ * The queries of most ORMs are lazy: they are sent when they are awaited. In `await outsideLocks(() => prisma.user.findMany())`, that
+ * happens inside the locked call again. Once this function has run, such a query is sent outside the locks, in the whole process.
+ */
 export function sendLazyQueriesOutside(): void {
   processGlobal('lazy-queries', () => addContext(LAZY_QUERIES));
 }
 
-/** A lazy query that `outsideLocks()` returns is awaited inside the call again. There the guards would judge it, and it would miss its replica. */
+/**
+ * A lazy query that `outsideLocks()` returns is awaited inside the call again. There the guards would judge it, and it would miss its
+ * replica.
+ */
 const LAZY_QUERIES: AmbientContext = {
   leave(work, from) {
     const result = work();

@@ -1,3 +1,7 @@
+/**
+ * The gate runs a savepoint around a callback, but some clients end a savepoint with `commit()` or `rollback()`. These helpers convert
+ * between the two forms.
+ */
 import type { NestedTransaction, QueryGate } from '../../contracts/data-layer.js';
 
 /** A savepoint that its client ends with a method, and not by leaving a callback. */

@@ -1,7 +1,7 @@
 /**
- * Shows which code uses an entity. A call and a task beside it can change the same object, and a rollback must undo only the call's
- * part. MikroORM has no hook for that. So each property becomes an accessor of the object, as most are in MikroORM 6 already, and each
- * collection and `Ref` of a scalar gets methods of its own. They report the use, and then do what they did before.
+ * Tracks which code reads or changes an entity. A locked call and a task beside it can change the same object, and a rollback must undo
+ * only the call's part. MikroORM has no hook for that. So each property becomes an accessor of the object, as most are in MikroORM 6
+ * already, and each collection and `Ref` of a scalar gets methods of its own. They report the use, and then do what they did before.
  * Classes stay as they are. Code that holds a JSON object or an embeddable changes it unseen, so a rollback undoes that change, too.
  */
 import { types } from 'node:util';
@@ -27,7 +27,10 @@ const reports = slotOf<{
   readonly values: Record<string, unknown>;
 }>();
 
-/** Call it again for each locked call, because MikroORM replaces accessors and collections. */
+/**
+ * Makes an entity report each use to the listener. Call this again for each locked call, because MikroORM replaces accessors and
+ * collections.
+ */
 export function reportUses(entity: object, listener: UseListener): void {
   if (reports.get(entity) === undefined) reports.set(entity, { entity, listener, values: {} });
   for (const property of propertiesOf(entity)) {

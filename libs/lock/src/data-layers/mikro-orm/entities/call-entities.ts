@@ -1,3 +1,7 @@
+/**
+ * Tracks the entities of one call with `transaction: true`, so that its commit passes them to the caller, and its rollback restores the
+ * caller's entities. `shared-entities.ts` has the rules.
+ */
 import { TransactionContext, type EntityManager, type EventArgs, type FlushEventArgs } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { holderAround, currentFrame, type CallNode } from '../../../core/call-tree/frames.js';

@@ -29,15 +29,19 @@ export function hasCheckedVersion(entity: object): boolean {
   return checks.get(entity)?.has(hashOf(versionOf(entity))) === true;
 }
 
-/** @param twin - the row as the refresh has read it */
+/**
+ * Records that the row has another version than the one that the application has checked.
+ *
+ * @param twin - a second object with the row as the refresh has read it
+ */
 export function noteNewerVersion(entity: object, twin: object): void {
   const [own, stored] = [hashOf(versionOf(entity)), versionOf(twin)];
   if (own !== hashOf(stored)) checks.get(entity)?.set(own, stored);
 }
 
 /**
- * Runs before MikroORM's check, and its result runs if that check passes. Inside a lock, a check is against the row's version, also if
- * an earlier check has kept that version out of the entity.
+ * Runs before MikroORM checks a `lockVersion`, and returns a function to run if that check passes. Inside a lock, the check compares with
+ * the row's version, even if an earlier check has kept that version out of the entity.
  */
 export function noteCheck(entity: object, { lockMode, lockVersion }: LockOptions): (() => void) | undefined {
   if (lockMode !== LockMode.OPTIMISTIC || lockVersion === undefined) return undefined;
@@ -50,7 +54,10 @@ export function noteCheck(entity: object, { lockMode, lockVersion }: LockOptions
   };
 }
 
-/** The caller's checks, for a call that loads objects of its own. A check in the global entity manager may be another request's. */
+/**
+ * The versions that the caller has checked, for a call that loads its own objects of those rows. Entities of the global entity manager
+ * don't count, because another request may have checked them.
+ */
 export class CheckedRows {
   private readonly versions = new Map<unknown, string>();
 

@@ -1,20 +1,20 @@
 /**
- * Which units of work are in a flush. Their change sets don't tell: `computeChangeSets()` leaves some without a flush, and a queued
- * flush begins with those of the flush before it.
+ * Tracks which units of work are flushing right now. Their change sets don't show that: `computeChangeSets()` leaves change sets without a
+ * flush, and a queued flush begins with the change sets of the flush before it.
  */
 import type { UnitOfWork } from '@mikro-orm/core';
 
 const committing = new WeakSet<UnitOfWork>();
 const heldBack = new WeakSet<UnitOfWork>();
 
-/** Runs a `commit()`. A second one only joins the queue of the first. */
+/** Runs the `commit()` of a unit of work, and tracks the unit meanwhile. A second `commit()` only joins the queue of the first. */
 export function trackCommit<T>(unit: UnitOfWork, commit: () => Promise<T>): Promise<T> {
   if (committing.has(unit)) return commit();
   committing.add(unit);
   return commit().finally(() => committing.delete(unit));
 }
 
-/** Notes that a flush waits for a call, so that the call doesn't wait for the flush. */
+/** Records that a flush waits for a call, so that the call doesn't wait for the flush. */
 export function holdBack(unit: UnitOfWork, wait: Promise<void>): Promise<void> {
   heldBack.add(unit);
   return wait.finally(() => heldBack.delete(unit));

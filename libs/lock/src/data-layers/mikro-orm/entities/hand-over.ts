@@ -58,7 +58,7 @@ export class HandOver {
       this.known.add(entity);
   }
 
-  /** Takes over the notes of a nested call that has succeeded. */
+  /** Takes over the recorded changes of a nested call that has succeeded. */
   include(nested: HandOver): void {
     for (const [entity, row] of nested.deleted) this.deleted.set(entity, row);
     for (const entity of [...nested.known, ...nested.entities]) {

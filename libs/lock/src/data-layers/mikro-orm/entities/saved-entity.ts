@@ -1,4 +1,4 @@
-/** The state of an entity at one moment, and the way back to it. */
+/** Saves the state of an entity, and restores it after a rollback. Otherwise the next flush would store the failed call's changes. */
 import { types } from 'node:util';
 import { ScalarReference, Utils, type Collection, type EntityProperty } from '@mikro-orm/core';
 import { loadedNamesOf, SavedState, type Data } from '../private-members.js';

@@ -69,7 +69,7 @@ interface Use {
   isEdit: boolean;
 }
 
-/** The calls of one ORM, and which entities each uses. As a subscriber of that ORM, it makes flushes wait. */
+/** Tracks the running calls of one ORM, and the entities that each call uses. It is a subscriber of that ORM, and makes flushes wait. */
 export class SharedEntities implements CallSurroundings {
   private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
   /** The calls that have shared an entity. Some may have ended. */
@@ -266,12 +266,12 @@ export class SharedEntities implements CallSurroundings {
   };
 
   /**
-   * Decides what becomes of the changes that came with the noted uses. It runs before other code uses an entity, and at the latest in
+   * Decides what becomes of the changes that came with the recorded uses. It runs before other code uses an entity, and at the latest in
    * the next microtask.
    *
    * | the change was made by                       | it is                                                        |
    * | -------------------------------------------- | ------------------------------------------------------------ |
-   * | a call that is alone, or was rolled back     | undone, and the next flush of that call is refused           |
+   * | a call that is alone, or was rolled back     | undone, and the next flush of that call throws               |
    * | a query beside the call that uses the entity | kept, unless it takes back a write or a read of that call    |
    * | other code beside that call                  | kept, also after that call's rollback                        |
    */

@@ -1,4 +1,7 @@
-/** How a call or a flush waits for entities that are in use. It waits as long as their user takes, unless that user waits for it. */
+/**
+ * Makes a call or a flush wait for entities that another call or flush is using. The wait lasts as long as the other one takes, unless the
+ * two may be waiting for each other.
+ */
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import type { EntityManager } from '@mikro-orm/core';
 import { Logger } from '../../../utils/logger.js';
@@ -82,7 +85,7 @@ async function blocksLockedCall(em: EntityManager): Promise<boolean> {
 
 /**
  * Waits for the running flushes of these entities, because MikroORM leaves an entity out of a second flush meanwhile. A failed flush has
- * no event, so this asks again and again. Resolves to false in a hook of such a flush.
+ * no event, so this function polls. Resolves to false in a hook of such a flush.
  *
  * @param mayBlock - whether the running code has a transaction, whose rows the flush may wait for. Then it gives up after 30 seconds.
  */
@@ -98,7 +101,7 @@ export async function waitForFlushes(
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
   while (!mayBlock && isWriting(unit)) await pause(2);
-  // An entity also keeps that mark for ever if its load has thrown.
+  // An entity also keeps that flag for ever if its load has thrown.
   const startedAt = performance.now();
   while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
   return !isFlushing();

@@ -1,4 +1,7 @@
-/** Loads the entities that are new in a relation: as much of each as the caller has asked for, with hooks and subscribers. */
+/**
+ * When another writer has added entities to a relation, the refresh loads them here. It loads the columns and relations that the caller's
+ * original load requested, and runs hooks and subscribers.
+ */
 import { FlushMode, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import {
   loadedNamesOf,
@@ -14,7 +17,7 @@ import { askedOf, columnsBelow, copyOf, noteOf, type Columns, type LoadOptions }
 import { isPopulated, pathsOf, type Relation } from './relations.js';
 import { chunksOf } from './rows.js';
 
-/** The entities that have joined a relation. */
+/** The entities that another writer has added to one relation. */
 export interface Gain {
   readonly relation: Relation;
   readonly targets: readonly object[];

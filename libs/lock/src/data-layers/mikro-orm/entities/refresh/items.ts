@@ -1,4 +1,7 @@
-/** The refresh of collections. Each gains the rows that the condition of its load finds now, and loses those that another writer took out. */
+/**
+ * Refreshes loaded collections. A collection gets the rows that the condition of its original load finds now, and loses the rows that
+ * another writer has removed.
+ */
 import { wrap, type Collection, type EntityManager } from '@mikro-orm/core';
 import { isManaged, metaOf, nameOf, schemaOf } from '../../private-members.js';
 import { collectionsOf, fill, flushed, isNew, rowOf, targetOf, unloadedOf } from '../entity-state.js';

@@ -1,7 +1,8 @@
 /**
- * Describes each `joinAndSelect()` of a query builder as a load (`loads.ts`). In doubt, its condition counts as unknown, and the
- * collection can't be reloaded. That is so if `where()` refers to the joined table, with `groupBy()`, and for a join through a subquery.
- * It is also so if the join's condition names a column with a custom type, or does more than compare the joined columns with constants.
+ * Records each `joinAndSelect()` of a query builder as a load (`loads.ts`), so that the refresh can repeat it. In doubt, its condition
+ * counts as unknown, and the collection can't be reloaded. That is so if `where()` refers to the joined table, with `groupBy()`, and for a
+ * join through a subquery. It is also so if the join's condition names a column with a custom type, or does more than compare the joined
+ * columns with constants.
  */
 import { inspect } from 'node:util';
 import { Utils } from '@mikro-orm/core';
@@ -9,7 +10,7 @@ import { queryOf, type Data, type Join, type Query } from '../../private-members
 import { isInline } from '../entity-state.js';
 import { copyOf, isBlank, isRequired, noteTree } from './loads.js';
 
-/** Call it before the query runs, because MikroORM then rewrites the conditions. */
+/** Records the joins of a query builder. Call this before the query runs, because MikroORM then rewrites the conditions. */
 export function noteJoins(builder: {
   getQuery(): string;
 }): ((entities: readonly object[]) => void) | undefined {
@@ -38,7 +39,7 @@ export function noteJoins(builder: {
       const exclude = leftOut
         .filter((each) => each.startsWith(`${path}.`) && !joins.some((join) => join.path === each))
         .map((each) => hint.field + each.slice(path.length));
-      // Deeper joins with a condition have their own notes. A query builder applies no filters by itself.
+      // Deeper joins with a condition have their own records. A query builder applies no filters by itself.
       const isPlain = ({ field }: typeof hint): boolean =>
         joins.every(
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),
@@ -80,7 +81,7 @@ function conditionOf(join: Join, condition: object): Data | undefined {
   return parts.every((each) => each !== undefined) ? Object.fromEntries(parts) : undefined;
 }
 
-/** Whether the rest of a query may take rows from a join. The answer is yes if its condition names the join, or one of its columns. */
+/** Whether the rest of a query may take rows from a join. It may if its condition names the join, or one of its columns. */
 function mayLeaveOut({ joins, cond, groupBy }: Query, join: Join): boolean {
   const text = inspect(cond, { depth: 12, maxStringLength: null, maxArrayLength: null });
   const words = new Set(text.replace(/["`]/g, '').match(/(?<![\w.])\w+/g));

@@ -1,4 +1,7 @@
-/** What the refresh could not bring up to date. Code that relies on it gets an error, because it would lose a write in silence. */
+/**
+ * Guards the values that the refresh could not bring up to date, such as an entity whose row was deleted. Code that relies on such a value
+ * gets an error, because it would otherwise lose a write silently.
+ */
 import type { Collection, EntityManager } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../../contracts/lock-error.js';
 import { metaOf, type Data } from '../../private-members.js';
@@ -35,7 +38,7 @@ export function refusalOf(entity: object, name: string, reason: Reason): Error {
   return new LockConfigurationError(`${metaOf(entity).className}.${name} ${REASONS[reason]}`);
 }
 
-/** What is outdated in one call. */
+/** The outdated values of one call, which its method must not change. */
 export class Outdated {
   /** What the method must not change, with the values of the last flush. */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
@@ -66,7 +69,7 @@ export class Outdated {
   }
 }
 
-/** Refuses the method's reads of collections until it loads them again. Returns the functions that end this. */
+/** Makes the method's reads of these collections throw, until the method loads them again. Returns the functions that remove the guards. */
 export function guardIncomplete(
   collections: Iterable<Collection<object>>,
   isMethod: () => boolean,
@@ -94,7 +97,7 @@ export function noteReplaced(before: SavedProperty): void {
   hasReplaced = true;
 }
 
-/** A rollback has given the entity its old objects again. */
+/** Call this after a rollback has given the entity its old objects again. Those objects no longer count as replaced. */
 export function forgetRestored(entity: object): void {
   const left = replaced.get(entity)?.filter((each) => each.isReplacedObject);
   if (left !== undefined) replaced.set(entity, left);

@@ -1,12 +1,13 @@
 /**
- * After the fence, gives the caller's objects what other writers have stored. **An object whose row is equal is left alone.**
+ * The caller may have loaded entities before the lock. After the fence, this updates them with what other writers have stored since. **An
+ * object whose row is equal is left alone.**
  *
  * 1. Read the rows, and compare them by value (`rows.ts`).
  * 2. Set the properties that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
  * 3. Give each loaded collection the items that its condition finds now (`items.ts`).
  * 4. Load the entities that are new in a relation (`gains.ts`), and run `onLoad` for the rows that have changed.
  *
- * What can't be brought up to date is refused when the method relies on it (`outdated.ts`).
+ * If the method relies on a value that can't be brought up to date, it gets an error (`outdated.ts`).
  */
 import { EventType, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf } from '../../private-members.js';
@@ -86,7 +87,7 @@ export class Refresh {
       quietly(() => dropAdded(new Merge(em, this.isRemoved)));
     }
     this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
-    // A read by id then asks the database, which applies the filters.
+    // A read by id then queries the database, which applies the filters.
     for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
     for (const [entity, taken] of this.overtaken) await this.runOnLoad(entity, taken);
   }
@@ -131,7 +132,7 @@ export class Refresh {
     }
   }
 
-  /** A row that is gone reads as null, and a change to it is refused. */
+  /** A row that is gone reads as null, and a change to it throws. */
   private forget(entity: object): void {
     const unit = this.em.getUnitOfWork(false);
     unit.getIdentityMap().delete(entity);

@@ -1,4 +1,4 @@
-/** Asks the database which entities a relation has now, with the condition of its load (`loads.ts`). */
+/** Queries which entities a relation has now, with the condition of the relation's original load (`loads.ts`). */
 import { DriverException, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import {
   IS_VERSION_6,
@@ -24,7 +24,7 @@ export interface Relation {
   twins: readonly object[];
 }
 
-/** A relation without a note had no load, such as the collection of an entity that the request has created. */
+/** A relation without a load record was never loaded, such as the collection of an entity that the request has created. */
 export function relationOf(owner: object, property: EntityProperty): Relation {
   return {
     owner,
@@ -37,7 +37,7 @@ export function relationOf(owner: object, property: EntityProperty): Relation {
 
 const PLAIN: Load = { hint: { field: '' } };
 
-/** Whether the load of a relation has asked for more than the keys of its targets. */
+/** Whether the load of a relation has requested more than the keys of its targets. */
 export function isPopulated({ load }: Relation): boolean {
   return load !== PLAIN && !load.hint.field.endsWith(':ref');
 }

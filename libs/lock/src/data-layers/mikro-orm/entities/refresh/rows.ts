@@ -186,7 +186,7 @@ export class Rows {
     for (const asked of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
-      // A filter throws without its arguments. The caller then passes them to each query, which always asks the database.
+      // A filter throws without its arguments. The caller then passes them to each query, which always goes to the database.
       const condition = await em
         .applyFilters(nameOf(metaOf(asked[0])), {}, filters as never, 'read')
         .catch(() => undefined);

@@ -1,6 +1,7 @@
 /**
- * The schema that the refresh names in a query. An entity of a tenant's schema knows that schema. A shared entity has a fixed one, so
- * only its loads tell in which schema the targets of its relations are. Undefined stands for the schema of the entity manager.
+ * Chooses the database schema for each query of the refresh, in applications with a schema per tenant. An entity of a tenant's schema knows
+ * that schema. A shared entity has a fixed one, so only its loads tell in which schema the targets of its relations are. Undefined stands
+ * for the schema of the entity manager.
  */
 import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
 import { targetsOf } from '../entity-state.js';
@@ -10,7 +11,7 @@ export function schemaOfRelation(owner: object, name: string): string | undefine
   return knownSchemaOf(owner, name) ?? namedSchemaOf(owner);
 }
 
-/** For the row of an entity, with the keys of its relations to one. */
+/** The schema in which to read an entity's row, including the keys of its to-one relations. */
 export function schemaOfRow(entity: object): string | undefined {
   if (!hasFixedSchema(metaOf(entity))) return schemaOf(entity);
   const relations = metaOf(entity).relations.filter(
