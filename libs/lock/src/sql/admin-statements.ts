@@ -3,7 +3,7 @@ import type { LockIdentity } from './lock-table.js';
 import type { Statements } from './script.js';
 
 /**
- * The statements about the locks and sessions of others. They run on a connection that has no transaction.
+ * The statements that inspect or end the locks and sessions of other connections. They run on a connection that has no transaction.
  *
  * A number alone never says which session to interrupt. A proxy greets its clients with numbers of its own, and passes a server's
  * session on to other clients. After a failover, another server gives the same numbers to others. So each connection has a random
@@ -13,9 +13,9 @@ import type { Statements } from './script.js';
 export interface AdminStatements {
   /** The database's view of the lock: its sessions, the holder first, and then the rest of a `holdAtLeast`. */
   inspect(lock: LockIdentity): Statements;
-  /** Answers a row if a call holds the lock. Absent where nothing but a holder keeps a call from its lock. */
+  /** Returns a row if a call holds the lock. Absent where nothing but a holder keeps a call from its lock. */
   lookForHolder?(lock: LockIdentity): string;
-  /** Ends the holder's connection and its `holdAtLeast`. Answers a row for each, with the ended `session`. */
+  /** Ends the holder's connection and its `holdAtLeast`. Returns a row for each, with the ended `session`. */
   forceRelease(lock: LockIdentity): Statements;
   /** Ends the statement by which a session waits for a lock; does nothing if the session does anything else. */
   cancelWait(tag: string): Statements;
@@ -26,9 +26,9 @@ export interface AdminStatements {
    * A wait for a replica stays, because its end would show others a commit that a failover can lose.
    */
   cancelAbandoned?(tag: string): Statements;
-  /** Ends the session of a broken connection, if the server still has its transaction. Answers a row until that is over. */
+  /** Ends the session of a broken connection, if the server still has its transaction. Returns a row until that is over. */
   endOrphan(tag: string): Statements;
-  /** Answers a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
+  /** Returns a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
   lookAtWork(session: number, age: number): Statements;
   /** Ends the session if it still has the transaction of this grant, and {@link lookAtWork} finds that it works. */
   endWork(grant: { readonly session: number }, tag: string, age: number): Statements;

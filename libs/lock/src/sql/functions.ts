@@ -1,4 +1,7 @@
-/** A SELECT can write through a function. Its text doesn't show that, but the database knows its functions. */
+/**
+ * A SELECT can write through a stored function, as in `SELECT sell(1)`. The statement's text doesn't show that, so this file queries the
+ * database for the functions that may write.
+ */
 import { rowsOf } from './rows.js';
 import { mayRead, type SqlFamily } from './statements.js';
 
@@ -18,7 +21,10 @@ export async function askFunctions(
   return rowsOf(await send(ASK_FUNCTIONS[family])).map((row) => String(row['name']));
 }
 
-/** Undefined if the role may not list them. It asks that first, because a refused question would abort a transaction of PostgreSQL. */
+/**
+ * Like {@link queryFunctions}, but undefined if the role may not list the functions. The privilege is checked first, because a rejected
+ * query would abort a transaction of PostgreSQL.
+ */
 export async function askFunctionsIfAllowed(
   ...[family, send]: Parameters<typeof askFunctions>
 ): Promise<readonly string[] | undefined> {
@@ -31,7 +37,7 @@ export async function askFunctionsIfAllowed(
 
 const IS_ALLOWED = "SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')";
 
-/** False if a statement calls no function at all, so that the database needn't be asked. */
+/** False if a statement calls no function at all, so that the database needn't be queried. */
 export function mayCallAny(sql: string): boolean {
   return sql.includes('(');
 }

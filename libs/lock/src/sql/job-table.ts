@@ -38,7 +38,7 @@ export abstract class JobTable {
   /** An INSERT that changes no row if the id is there. */
   protected abstract insertUnlessPresent(columnsAndValues: string): string;
 
-  /** Answers a row if the table exists. Only for databases that log each statement that fails. */
+  /** Returns a row if the table exists. Only for databases that log each statement that fails. */
   find?(): string;
 
   /** Adds the settings that a statement needs beside those of its connection. */
@@ -46,12 +46,12 @@ export abstract class JobTable {
     return statement;
   }
 
-  /** Answers one row for {@link recordOf}, also if there is no record. */
+  /** Returns one row for {@link recordOf}, also if there is no record. */
   read(id: string): string {
     return `SELECT (SELECT record FROM ${this.path} WHERE id = '${id}') AS record, ${this.now} AS clock`;
   }
 
-  /** Answers rows for {@link recordOf}. */
+  /** Returns rows for {@link recordOf}. */
   list(): string {
     return `SELECT record, ${this.now} AS clock FROM ${this.path} WHERE expires_at > ${this.now}`;
   }
@@ -92,7 +92,9 @@ export function recordOf({ record, clock }: Readonly<Record<string, unknown>> = 
   return { text: typeof record === 'string' ? unescape(record) : undefined, now: Number(clock) };
 }
 
-/** As in a URL, for all but printable ASCII, and for `%`, `'` and `\`. So no character set or mode of the server changes it. */
+/**
+ * Percent-encodes everything but printable ASCII, and also `%`, `'` and `\`. So no character set or mode of the server changes the text.
+ */
 export function encodeRecord(text: string): string {
   return text.replace(/(?:[^ -~]|[%'\\])+/g, (part) =>
     Buffer.from(part).toString('hex').toUpperCase().replace(/../g, '%$&'),

@@ -1,6 +1,7 @@
 /**
- * Notices as rows of a table that is there anyway, so they need no migration and no further right. `typeormLock()` uses the lock
- * table (`notice-table.ts`), and `sqlLock()` its lease table (`lease-table.ts`). In format 1, both have these columns:
+ * A process posts notices to tell other servers and the CLI about its troubled locks. They are rows of a table that exists anyway, so they
+ * need no migration and no further right. `typeormLock()` uses the lock table (`notice-table.ts`), and `sqlLock()` its lease table
+ * (`lease-table.ts`). In format 1, both have these columns:
  *
  * | column     | value                                                                                               |
  * | ---------- | --------------------------------------------------------------------------------------------------- |
@@ -18,7 +19,7 @@ import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
 import { BEAT_MS } from './notice-timer.js';
 import type { StatementResult } from './script.js';
 
-/** An older notice is of a process that has ended or is paused. */
+/** A notice that is older than this belongs to a process that has ended or is paused. */
 export const MAX_AGE_MS = 3 * BEAT_MS;
 
 /** During a backup, statements that wait for the table would fill the server, also after their connections are closed. */
@@ -40,7 +41,7 @@ export abstract class NoticeRows {
   /** The ids of the last post. */
   protected posted: ReadonlySet<string> = new Set();
 
-  /** Answers the `id`, `name` and `age` of the rows that are younger than {@link MAX_AGE_MS}, in the order of their ids. */
+  /** Returns the `id`, `name` and `age` of the rows that are younger than {@link MAX_AGE_MS}, in the order of their ids. */
   protected abstract select(): Promise<StatementResult['rows']>;
   protected abstract upsert(rows: readonly NoticeRow[]): Promise<unknown>;
   protected abstract delete(ids: readonly string[]): Promise<unknown>;

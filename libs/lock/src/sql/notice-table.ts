@@ -5,7 +5,7 @@
  * | ----------- | ----------------------------------------------------------------------------------------------- |
  * | `token`     | the fencing token of the holder, or 0                                                           |
  * | `fenced_by` | `notice`                                                                                        |
- * | `caller`    | a token whose release another process asks for. The writer answers with its negative, or with 0 |
+ * | `caller`    | a token whose release another process requests. The writer replies with its negative, or with 0 |
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockUnavailableError } from '../contracts/lock-error.js';
@@ -22,7 +22,7 @@ import { BEAT_MS } from './notice-timer.js';
 import type { StatementResult } from './script.js';
 import type { PurgedDatabase } from './table-purge.js';
 
-/** How long a release waits for the holder's process. Less than the default `--timeout` of the command. */
+/** How long a release waits for the holder's process. Less than the default `--timeout` of the CLI. */
 const MAX_ANSWER_MS = 2 * BEAT_MS;
 const POLL_INTERVAL_MS = 100;
 
@@ -33,7 +33,7 @@ export class NoticeTable extends NoticeRows {
     super();
   }
 
-  /** The releases that others have asked this writer for. `answer` tells them whether that holder still had its lock. */
+  /** The releases that other processes have requested from this writer. `answer` tells them whether that holder still had its lock. */
   async requests(): Promise<readonly { token: number; answer(wasHeld: boolean): Promise<void> }[]> {
     if (this.posted.size === 0) return [];
     const asked = await this.find(`${IS_NOTICE} AND id LIKE '${this.prefix}%' AND caller > 0`);
@@ -46,7 +46,7 @@ export class NoticeTable extends NoticeRows {
   /**
    * Asks the process whose notice has this token to release that holder. Resolves to whether it did.
    *
-   * @throws {LockUnavailableError} the process has not answered.
+   * @throws {LockUnavailableError} the process has not responded.
    */
   async release(key: string, token: number): Promise<boolean> {
     const [row] = await this.find(

@@ -4,8 +4,8 @@ import { setImmediate } from 'node:timers';
 const MIN_LONG_TEXT_CHARS = 10_000;
 
 /**
- * Makes a reader of SQL remember its answer for the last long text. Several guards ask the same questions of each statement, and each
- * pass over a megabyte of inline values blocks the event loop for a millisecond or more.
+ * Makes a function that analyzes SQL remember its result for the last long text. Several guards run the same checks on each statement, and
+ * each pass over a megabyte of inline values blocks the event loop for a millisecond or more.
  *
  * The text is forgotten in the next pass of the event loop, so that it doesn't stay in memory.
  */

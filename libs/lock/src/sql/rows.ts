@@ -1,4 +1,7 @@
-/** The rows in a client's answer. That is the rows themselves, an object that has them, or an array of the rows and more. */
+/**
+ * The rows in a client's response. Depending on the client, a response is the rows themselves, an object with `rows`, or an array of the
+ * rows and more.
+ */
 export function rowsOf(answer: unknown): readonly Readonly<Record<string, unknown>>[] {
   const rows: unknown = Array.isArray(answer) ? answer : (answer as { readonly rows: unknown }).rows;
   const [first] = rows as readonly unknown[];

@@ -1,4 +1,4 @@
-/** What a statement does: as its client says, or else as far as its SQL shows. */
+/** Tells whether a statement reads or writes, and which tables. It uses the effects that the client reports, or else the SQL text. */
 import type { Statement } from '../contracts/data-layer.js';
 import { isRead, mayRead, PLAIN_WRITE, statementsOf, tableWrittenBy, type SqlFamily } from './statements.js';
 
@@ -7,7 +7,10 @@ export function onlyReads(statement: Statement): boolean {
   return statement.writes !== 'unknown' && statement.writes.length === 0;
 }
 
-/** The one answer to "does it write?". `maybe` is a SELECT that is there for its function, as `SELECT sell()` and `SELECT md5('a')` are. */
+/**
+ * The one place that decides whether a statement writes. `maybe` is a SELECT that is there for its function, as `SELECT sell()` and `SELECT
+ * md5('a')` are.
+ */
 export function effectOf(statement: Statement, family?: SqlFamily): 'none' | 'maybe' | 'rows' {
   if (onlyReads(statement)) return 'none';
   if (typeof statement !== 'string' || PLAIN_WRITE.test(statement)) return 'rows';

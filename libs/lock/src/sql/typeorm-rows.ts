@@ -1,5 +1,5 @@
 /**
- * Deletes the rows that `typeormLock()` has left in the lock table, because `checkFence` refuses their keys.
+ * Deletes the rows that `typeormLock()` has left in the lock table, because `checkFence` throws for their keys under any other strategy.
  *
  * - **No token falls.** `typeormLock()` draws its tokens from the sequence, and never reads the row's.
  * - **No stale holder gets in.** A row never changes its `fenced_by`, and no fenced call has run on a row of `typeormLock()`.

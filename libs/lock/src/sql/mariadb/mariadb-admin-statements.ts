@@ -10,6 +10,7 @@ import type { AdminStatements } from '../admin-statements.js';
 /** The pattern of a statement that waits for a lock or its row. */
 const WAITING = '%distributed_lock%FOR UPDATE%';
 
+/** The statements that inspect or end the locks and sessions of other connections on MariaDB. */
 export class MariadbOversight implements AdminStatements {
   constructor(private readonly table: LockTable) {}
 

@@ -22,7 +22,7 @@ export function withCurrentRows(sql: string): string {
   return withClauses(sql, inShareMode(selectsOf(sql)));
 }
 
-/** Whether MySQL has refused a locking clause before it ran anything: for `information_schema`, an unknown name, or `JSON_TABLE`. */
+/** Whether MySQL has rejected a locking clause before it ran anything: for `information_schema`, an unknown name, or `JSON_TABLE`. */
 export function rejectsLockingClause(error: unknown): boolean {
   return [3550, 3568, 3569].some((code) => hasCode(error, code));
 }

@@ -17,7 +17,10 @@ export function hasColumn(table: LockTable, condition: string): string {
   return `EXISTS (SELECT 1 ${fromColumns(table)} AND ${condition})`;
 }
 
-/** A table that an ORM has made has the character set of its database. */
+/**
+ * The change that makes the column `name` utf8mb4, and when it is needed. A table that an ORM has created has the character set of its
+ * database.
+ */
 export function widenNames(table: LockTable): readonly [condition: string, statement: string] {
   return [
     hasColumn(table, "COLUMN_NAME = 'name' AND CHARACTER_SET_NAME <> 'utf8mb4'"),
@@ -25,7 +28,7 @@ export function widenNames(table: LockTable): readonly [condition: string, state
   ];
 }
 
-/** The host comes after the last `@`. Without one, the name may also be a role. */
+/** Quotes an account such as `app@host`. The host comes after the last `@`. Without a host, the name may also be a role. */
 export function accountOf(user: string): string {
   return user
     .split(/@(?=[^@]*$)/)

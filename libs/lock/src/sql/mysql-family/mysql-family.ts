@@ -9,7 +9,7 @@ const LOCK_TABLE_FULL = 1206;
 /** After these errors the server has rolled back the whole transaction, and stores each later write by itself. */
 export const ENDS_TRANSACTION: readonly number[] = [DEADLOCK, OLD_SNAPSHOT, LOCK_TABLE_FULL];
 export const QUERY_KILLED = 1317;
-/** MySQL sends it before it closes the connection, so it can look like the answer to a statement. */
+/** MySQL sends it before it closes the connection, so it can look like the response to a statement. */
 export const IDLE_TOO_LONG = 4031;
 
 export const ENDED_EARLY =
@@ -17,13 +17,13 @@ export const ENDED_EARLY =
 
 export const MICROSECONDS = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
 
-/** The database's clock in milliseconds, at the begin of the statement that asks. */
+/** The database's clock in milliseconds, at the begin of the statement that reads it. */
 export const NOW = `(${MICROSECONDS} DIV 1000)`;
 
-/** The most that a time-out of the server can hold. */
+/** The largest value that the server accepts for a timeout. */
 export const MAX_WAIT_SECONDS = 31_536_000;
 
-/** The time that the statement itself may need. It must not end as busy before that. */
+/** The time that a statement may need even for a free lock. A shorter limit would report a free lock as busy. */
 export const MIN_WAIT_MS = 50;
 
 export function seconds(duration: number): number {

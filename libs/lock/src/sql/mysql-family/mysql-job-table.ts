@@ -2,7 +2,7 @@ import { JobTable } from '../job-table.js';
 import { NOW, quote } from './mysql-family.js';
 import { accountOf } from './mysql-family-schema.js';
 
-/** For MySQL and MariaDB. */
+/** The statements for the job table of `sqlLock()` on MySQL and MariaDB. */
 export class MysqlJobTable extends JobTable {
   protected readonly now = NOW;
 

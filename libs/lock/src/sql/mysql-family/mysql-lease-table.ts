@@ -1,14 +1,16 @@
+/** The statements for the lease table of `sqlLock()` on MySQL and MariaDB. */
 import { NOW, quote } from './mysql-family.js';
 import { accountOf } from './mysql-family-schema.js';
 import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
 import { overwritingNotices } from '../notice-rows.js';
 
-/** Answers the `home` of the table: the connection's database. */
+/** Returns the `home` of the table: the connection's database. */
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 
 /**
- * Has all bits set, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an administrator's account, whose
- * locks on a replica or a former primary would exclude no other process. The setting can't change while a statement writes.
+ * A SQL expression that has all bits set, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an
+ * administrator's account, whose locks on a replica or a former primary would exclude no other process. The setting can't change while a
+ * statement writes.
  *
  * The driver looks for this text. No value can contain it, because the tables encode quotes.
  */
@@ -16,7 +18,7 @@ export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 
 export const OUT_OF_RANGE = 1690;
 
-/** For MySQL and MariaDB. The frequent statements contain {@link IS_WRITABLE}, which is faster than a check beside them. */
+/** The frequent statements contain {@link IS_WRITABLE}, which is faster than a check beside them. */
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
@@ -36,7 +38,7 @@ export class MysqlLeaseTable extends LeaseTable {
   }
 
   /**
-   * Answers no rows. For a single take, the statement's insert id is the token, or 0 if it was refused. Each assignment sees
+   * Returns no rows. For a single take, the statement's insert id is the token, or 0 if the lock was not free. Each assignment sees
    * those before it. `VALUES()` is deprecated in MySQL, but MariaDB has nothing else.
    */
   take(takes: readonly RowTake[]): string {

@@ -1,3 +1,7 @@
+/**
+ * The stored procedure of schema version 5 on MySQL. It begins a transaction, waits for a lock and locks the entity's row in one round
+ * trip.
+ */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
 import { readable } from '../mysql-family/mysql-family-schema.js';

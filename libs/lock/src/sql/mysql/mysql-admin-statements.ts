@@ -9,7 +9,10 @@ import { hasRows, inOrder, type Script, valueOf } from '../script.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { AdminStatements } from '../admin-statements.js';
 
-/** Each KILL has an expression, which the server evaluates. ProxySQL would take a plain number for that of one of its clients. */
+/**
+ * The statements that inspect or end the locks and sessions of other connections on MySQL. Each KILL has an expression, which the server
+ * evaluates, because ProxySQL would take a plain number for the id of one of its own clients.
+ */
 export class MysqlOversight implements AdminStatements {
   constructor(private readonly table: LockTable) {}
 
@@ -81,7 +84,7 @@ function selectSession(session: number | string, condition: string): string {
   return `SELECT 1 AS found FROM information_schema.PROCESSLIST WHERE ID = ${session} AND ID <> CONNECTION_ID() AND ${condition}`;
 }
 
-/** Runs the statement if the query has rows, and answers those. */
+/** Runs the statement if the query has rows, and returns those rows. */
 function ifFound(query: string, statement: string): Script {
   return async (session) => {
     const found = await session.run(query);

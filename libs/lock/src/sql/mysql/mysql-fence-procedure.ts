@@ -1,6 +1,7 @@
 /**
- * The procedure of version 4, and the parts that the one of version 5 shares with it. Each procedure does in one round trip what takes
- * several with those of version 3, and locks the same rows in the same order. Whatever it leaves undone, the caller does as with version 3.
+ * The stored procedure of schema version 4 on MySQL, which writes a fence, and the parts that the procedure of version 5 shares with it.
+ * Each procedure does in one round trip what takes several with those of version 3, and locks the same rows in the same order. Whatever it
+ * leaves undone, the caller does as with version 3.
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
@@ -10,19 +11,19 @@ import { LOCK_NOWAIT, WAITS } from './mysql.js';
 /** The name of the prepared statement, and of the variable with its text. */
 export const QUERY = 'distributed_lock_query';
 
-/** Replaces the session's own limit of a wait by `patience` seconds. */
+/** Replaces the session's lock wait timeout by the procedure's parameter `patience`, in seconds. */
 export const BE_PATIENT =
   'SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = patience';
 
 export const RESTORE = `SET SESSION innodb_lock_wait_timeout = CAST(COALESCE(@distributed_lock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED),
           @distributed_lock_wait = NULL, @distributed_lock_held = NULL, @${QUERY} = NULL`;
 
-/** What gives the session back as it came after a failed call. No handler in a procedure catches a `KILL QUERY`. */
+/** Restores the session after a failed CALL. The client must send this, because no handler in a procedure catches a `KILL QUERY`. */
 export const CLEAN_UP: readonly string[] = [RESTORE, `DEALLOCATE PREPARE ${QUERY}`];
 
 /**
- * Writes a fence unless its row is locked, and answers like `SqlDatabase.fence` then. With `silence` it first begins the transaction,
- * and also answers like `distributed_lock_begin`. Needs READ COMMITTED.
+ * Writes a fence unless its row is locked, and then returns the same row as `SqlDatabase.fence`. With `silence` it first begins the
+ * transaction, and also returns the same row as `distributed_lock_begin`. Needs READ COMMITTED.
  *
  * It waits only if it inserts the row while another transaction has locked its gap, or inserts it too.
  */

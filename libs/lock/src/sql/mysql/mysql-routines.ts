@@ -1,3 +1,4 @@
+/** The SQL of the stored procedures of schema version 3, with which `typeormLock()` takes and releases locks on MySQL. */
 import { type LockTable, partOf } from '../lock-table.js';
 import { LOCK_NOWAIT, NO_SUCH_SAVEPOINT, WAITS } from './mysql.js';
 import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
@@ -29,7 +30,7 @@ export function creatorOf(id: string, database?: string): string {
   return holderLock(`${id}, ' new'`, database);
 }
 
-/** The answer to a call: see `Dialect.grantOf`. */
+/** The SQL expression that a call for a lock returns. `Dialect.grantOf` reads it. */
 export function answerOf(token: string): string {
   return `SELECT CONCAT(${token}, ' ', CONNECTION_ID(), ' ', TIMESTAMPDIFF(MICROSECOND, begun, UTC_TIMESTAMP(6)) / 1000, ' ',
         @@innodb_rollback_on_timeout + 0) AS taken`;
@@ -37,7 +38,7 @@ export function answerOf(token: string): string {
 
 /**
  * Ends the session if its client is silent for this many seconds, until {@link RESTORE_SILENCE}. `net_write_timeout` stays,
- * because it would also end a living holder that reads a stream slowly.
+ * because it would also end a healthy holder that reads a stream slowly.
  */
 export function limitSilence(silence: number | string): string {
   return `SET @distributed_lock_idle = ${OWN_SILENCE}, SESSION wait_timeout = ${silence}`;
@@ -53,7 +54,7 @@ const BEGUN = 'SAVEPOINT distributed_lock_begun';
 /** READ COMMITTED: under the default level every query reads what the first one saw. */
 export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION; ${BEGUN}`;
 
-/** Whatever the session's `completion_type` says. */
+/** The clause for a COMMIT or ROLLBACK that only ends the transaction, whatever the session's `completion_type` says. */
 export const PLAINLY = 'AND NO CHAIN NO RELEASE';
 
 /** Sets `was_open`, and releases the named locks while no other session can have the rows. */
@@ -64,7 +65,7 @@ export const BEFORE_END = `BEGIN
       DO RELEASE_ALL_LOCKS()`;
 
 /**
- * Sets `taken` to the next token. A rollback doesn't give an AUTO_INCREMENT value back, so the table stays empty. A crash makes
+ * Sets `taken` to the next token. A rollback doesn't undo the rise of an AUTO_INCREMENT counter, so the table stays empty. A crash makes
  * the counter forget, and a replica never hears of it. So each new session first lifts it to the clock, in microseconds.
  *
  * Needs READ COMMITTED. Under REPEATABLE READ, the undone row would leave a lock on its gap, and all other calls would wait.
@@ -94,7 +95,7 @@ export function beginProcedure(table: LockTable): string {
     END`;
 }
 
-/** Ends a transaction, and gives the session its own time-out back. Answers whether there was one. */
+/** Ends a transaction, and restores the session's own timeout. Returns whether a transaction was open. */
 export function endProcedure({ end }: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${end}(is_done boolean) SQL SECURITY INVOKER
     BEGIN
@@ -106,7 +107,7 @@ export function endProcedure({ end }: LockTable): string {
     END`;
 }
 
-/** Answers a token, on a connection without a transaction. */
+/** Returns a token, on a connection without a transaction. */
 export function drawProcedure(table: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'draw')}() SQL SECURITY INVOKER
     BEGIN
@@ -143,7 +144,7 @@ export function tryOwnRow(table: LockTable, read: string): string {
 }
 
 /**
- * Takes a lock if it is free. Answers its token (1 with `adopted`), 0 if another session has it, and below 0 the milliseconds
+ * Takes a lock if it is free. Returns its token (1 with `adopted`), 0 if another session has it, and below 0 the milliseconds
  * that an earlier `holdAtLeast` lasts. Its comment is the version of the schema.
  *
  * An open transaction (`join`) keeps what it locks until its end. So it first looks whether an earlier `holdAtLeast` lasts.

@@ -1,3 +1,4 @@
+/** MySQL as a `SqlDatabase`: its error codes, the statements that write a fence, and helpers that limit a wait for a row. */
 import { hasCode } from '../failures.js';
 import {
   cancelQuery,
@@ -22,7 +23,7 @@ export const LOCK_NOWAIT = 3572;
 
 export const NOT_PREPARABLE = 1295;
 
-/** Also for a procedure. */
+/** MySQL sends the same code for a missing procedure. */
 export const NO_SUCH_SAVEPOINT = 1305;
 
 export const MYSQL: SqlDatabase = {

@@ -3,12 +3,15 @@
  * only at the first, and sends them all to the primary alone. So after a message that has both BEGIN and the lock, the method would
  * read old rows from a standby, and its savepoints would fail there for lack of a transaction.
  *
- * Behind Pgpool, BEGIN therefore has a message of its own, and the next message begins with a write. Until the server has answered the
+ * Behind Pgpool, BEGIN therefore has a message of its own, and the next message begins with a write. Until the server has responded to the
  * probe, the library assumes that Pgpool is there.
  */
 import type { Script, Statements } from '../script.js';
 
-/** Before a read, this makes Pgpool send the message to the primary. Its comment for that has no effect with `allow_sql_comments`. */
+/**
+ * Before a read, this makes Pgpool send the message to the primary. Pgpool's comment for that purpose has no effect with
+ * `allow_sql_comments`.
+ */
 export const ON_PRIMARY = 'SELECT 1;';
 
 /** Locks nothing, but is a write to Pgpool. A call of the lock's functions is none if the operator has set `write_function_list`. */
@@ -23,7 +26,7 @@ export class Pgpool {
   }
 
   /**
-   * Asks once. Pgpool answers by itself, and PostgreSQL refuses, so no transaction may be open.
+   * Sends the probe once. Pgpool responds by itself, and PostgreSQL rejects the probe, so no transaction may be open.
    *
    * PostgreSQL logs that refusal as a harmless "unrecognized configuration parameter".
    */
@@ -65,7 +68,7 @@ export class Pgpool {
 
 /**
  * Ends the sessions that a clause `FROM … WHERE …` finds, each by a statement with its number. Pgpool takes any other end of a
- * session for the shut-down of the primary, and begins a fail-over.
+ * session for the shutdown of the primary, and begins a failover.
  *
  * @param before - statements that share the transaction of the search, so that it finds no session which their effect lets in
  */

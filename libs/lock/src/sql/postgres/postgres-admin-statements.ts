@@ -1,3 +1,4 @@
+/** The statements that inspect or end the locks and sessions of other connections on PostgreSQL. */
 import type { Grant } from '../dialect.js';
 import { hasCode } from '../failures.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
@@ -85,7 +86,9 @@ export class PostgresOversight implements AdminStatements {
   }
 }
 
-/** The session at the head of the queue in which the holder `l` waits. Other waiters for a row block it too, but ending them frees nothing. */
+/**
+ * The session at the head of the queue in which the holder `l` waits. Other waiters for a row block it too, but ending them frees nothing.
+ */
 const ROOT_BLOCKER = `WITH RECURSIVE chain (pid) AS (
           SELECT unnest(pg_blocking_pids(l.pid)) WHERE l.granted UNION SELECT unnest(pg_blocking_pids(pid)) FROM chain)
         SELECT pid FROM chain WHERE pid <> l.pid ORDER BY cardinality(pg_blocking_pids(pid)) LIMIT 1`;
@@ -95,7 +98,7 @@ const NO_BLOCKER = 'SELECT 0 AS pid WHERE FALSE';
 const NO_RIGHT = '42501'; // insufficient_privilege
 
 /**
- * Cancels the query of a session if the session that runs this blocks it, and answers a row then. Both numbers are from the logins.
+ * Cancels the query of a session if the session that runs this blocks it, and returns a row then. Both numbers are from the logins.
  * Behind a proxy they are not the server's, and it cancels nothing.
  */
 export function cancelIfBlockedBy(own: number, blocked: number): string {

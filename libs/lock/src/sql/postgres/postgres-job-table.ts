@@ -6,6 +6,7 @@ import { hideFromWeb } from './postgres-schema.js';
 /** Behind a pooler, a statement that waits keeps a session that locks may need. */
 const MAX_LOCK_WAIT_MS = 1_000;
 
+/** The statements for the job table of `sqlLock()` on PostgreSQL. */
 export class PostgresJobTable extends JobTable {
   protected readonly now = NOW;
 

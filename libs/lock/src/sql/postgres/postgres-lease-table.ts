@@ -1,9 +1,10 @@
+/** The statements for the lease table of `sqlLock()` on PostgreSQL. */
 import { NOW, POSTGRES } from './postgres.js';
 import { hideFromWeb } from './postgres-schema.js';
 import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js';
 import { MAX_TABLE_WAIT_SECONDS, overwritingNotices } from '../notice-rows.js';
 
-/** Answers the `home` of the table: the schema in which the search path finds it, or else would create it. */
+/** Returns the `home` of the table: the schema in which the search path finds it, or else would create it. */
 export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid
   WHERE c.oid = to_regclass('${LEASE_TABLE}')), current_schema()) AS home`;
 

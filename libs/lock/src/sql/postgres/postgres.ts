@@ -1,3 +1,4 @@
+/** PostgreSQL as a `SqlDatabase`: its error codes, the statement that writes a fence, and helpers for its SQL. */
 import type { Fence } from '../fence.js';
 import { asciiName, isAscii, type LockTable } from '../lock-table.js';
 import type { SqlDatabase } from '../sql-database.js';
@@ -55,7 +56,7 @@ export function tagComment(tag: string): string {
   return `/* session ${tag} */`;
 }
 
-/** The statements around it limit its wait. */
+/** The statement that writes a fence. It has no time limit, so the caller must limit its wait. */
 export function writeFence({ path }: LockTable, { id, name, token }: Fence, now: string = NOW): string {
   return `INSERT INTO ${path} AS l (id, name, token, fenced_by, taken_at)
       VALUES ('${id}', ${storedName(name)}, ${token}, 'lease', ${now})
@@ -71,12 +72,12 @@ export function limitWaiting(limit: string): string {
 export const RESTORE_WAITING =
   "set_config('lock_timeout', current_setting('distributed_lock.timeout'), true)";
 
-/** A time-out: 0 means "for ever", and more than 31 bits is an error. */
+/** A duration as the value of a timeout setting. For PostgreSQL, 0 means "for ever", and more than 31 bits is an error. */
 export function milliseconds(duration: number): number {
   return duration === Infinity ? 0 : Math.min(Math.max(1, Math.ceil(duration)), 2 ** 31 - 1);
 }
 
-/** As `quote_literal` does it: right whatever `standard_conforming_strings` says. */
+/** Quotes a text as `quote_literal` does, so it is right whatever `standard_conforming_strings` says. */
 export function literal(text: string): string {
   const quoted = `'${text.replaceAll("'", "''").replaceAll('\\', '\\\\')}'`;
   return text.includes('\\') ? `E${quoted}` : quoted;
