@@ -1,3 +1,4 @@
+/** `leaseLock()`, the public factory that makes a strategy of a user's `LeaseStore`, and the options that it shares with `sqlLock()`. */
 import { named, withMetadata } from '../../contracts/internal/factory-metadata.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import { checkDuration } from '../../contracts/options/lock-options.js';
@@ -18,7 +19,7 @@ export interface LeaseLockOptions {
    */
   readonly retryDelay?: number;
   /**
-   * How long the store may take to answer. While it is silent, a call can exceed its `waitTime` by this time.
+   * How long the store may take to respond. While it is silent, a call can exceed its `waitTime` by this time.
    *
    * @defaultValue 5000
    */

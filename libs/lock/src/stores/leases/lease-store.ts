@@ -1,3 +1,4 @@
+/** The public contract between `leaseLock()` and a store: what a store must implement, and what it gets and returns. */
 import type { LockState } from '../../contracts/lock-strategy.js';
 
 /** One call's lease, as a store knows it. */
@@ -19,18 +20,18 @@ export interface LeaseClaim extends StoredLease {
   readonly wasRefused: boolean;
 }
 
-/** What a store answers to a {@link LeaseClaim}. */
+/** What a store returns for a {@link LeaseClaim}. */
 export interface LeaseAnswer {
   readonly isTaken: boolean;
   /** The fencing token of a lock that is taken, if the store has {@link LeaseStore.fencing}. */
   readonly token?: number;
   /** Who has the lock instead, for the `LockBusyError`. */
   readonly holder?: string;
-  /** Whether the store keeps the lock for this call when it becomes free. The call then asks again sooner. */
+  /** Whether the store keeps the lock for this call when it becomes free. The call then tries again sooner. */
   readonly isNext?: boolean;
   /**
    * Present if the store refuses although no call may hold the lock: milliseconds within which that is decided. Even a
-   * non-waiting call asks again for that long, because "busy" would let all servers skip a job.
+   * non-waiting call tries again for that long, because "busy" would let all servers skip a job.
    */
   readonly undecidedFor?: number;
 }
@@ -41,7 +42,7 @@ export interface LeaseAnswer {
  * Each operation must be atomic, and may arrive late or twice. An operation that can't reach the store rejects with any
  * error. A `LockConfigurationError` ends a wait at once.
  *
- * If an operation throws, or doesn't answer within `timeout`, the call gets a `LockUnavailableError`. A `LockError` is passed on
+ * If an operation throws, or doesn't respond within `timeout`, the call gets a `LockUnavailableError`. A `LockError` is passed on
  * unchanged. Only `renew` may throw a `LockLostError`. If `take` times out, the strategy calls `release` as a precaution.
  *
  * @publicApi
@@ -49,7 +50,7 @@ export interface LeaseAnswer {
 export interface LeaseStore {
   /** For people: `DynamoDB`. */
   readonly name?: string;
-  /** Whether `take` answers a token: a safe integer above those of all earlier holders of the key. */
+  /** Whether `take` returns a token: a safe integer above those of all earlier holders of the key. */
   readonly fencing?: boolean;
   /** Whether `take` keeps a free lock for the longest waiter. Otherwise a process that always has waiters pauses every second. */
   readonly queues?: boolean;
@@ -72,7 +73,10 @@ export interface LeaseStore {
   inspect?(key: string): Promise<LockState>;
   /** The locks that are held, as in `LockStrategy.list`. */
   list?(options: { search?: string; limit: number }): Promise<readonly LockState[]>;
-  /** Frees the lock, or with a `token` only that of the holder with this token. Resolves to whether it was held. A store may ignore the token. */
+  /**
+   * Frees the lock, or with a `token` only that of the holder with this token. Resolves to whether it was held. A store may ignore the
+   * token.
+   */
   forceRelease?(key: string, token?: number): Promise<boolean>;
   /**
    * Frees the lock only if its holder has this token, and refuses that holder's renewals from then on. Resolves to whether it

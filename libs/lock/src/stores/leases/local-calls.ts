@@ -1,18 +1,22 @@
+/** The calls of one process that want the same key. Only one of them polls the store, and it passes each result on to the others. */
 import { FifoMutex } from '../../utils/fifo-mutex.js';
 import type { StoreLease } from './store-lease.js';
 
-/** What the call with the turn has learned. Without any member, it has left. */
+/** What the polling call has learned from the store. If no member is set, that call has left. */
 export interface News {
   /** When it sent the try that failed, or found the lock held. `Infinity` if it got the lock itself. */
   readonly sentAt?: number;
   readonly holder?: string;
-  /** Why the store gave no answer. */
+  /** Why the store gave no response. */
   readonly failure?: Error;
 }
 
 /** The calls of this process for one key. */
 export class LocalCalls {
-  /** Only the call that has it asks the store, so the load doesn't grow with the number of waiters. It keeps it while it holds. */
+  /**
+   * Only the call that has this mutex polls the store, so the load doesn't grow with the number of waiters. That call keeps the mutex while
+   * it holds the lock.
+   */
   readonly mutex = new FifoMutex();
   lease: StoreLease | undefined;
   /** The waiters, by the functions that end their waits. */
@@ -23,7 +27,7 @@ export class LocalCalls {
   wake: (() => void) | undefined;
   private readonly listeners: ((news: News) => void)[] = [];
 
-  /** Lets the call with the turn ask the store now, and resolves to what it learns. */
+  /** Lets the call with the turn poll the store now, and resolves to what it learns. */
   nextNews(): Promise<News> {
     this.wake?.();
     return new Promise((resolve) => this.listeners.push(resolve));

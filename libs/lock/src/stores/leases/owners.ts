@@ -1,3 +1,4 @@
+/** An **owner** is the text that names one call and its process in a lease store. This file makes and reads such texts. */
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 

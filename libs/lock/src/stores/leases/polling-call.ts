@@ -1,3 +1,4 @@
+/** The wait of one call for a lock in a lease store. Such a store can't notify waiters, so the call polls. */
 import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
 import type { LeaseAnswer, StoredLease } from './lease-store.js';
@@ -9,7 +10,7 @@ import type { Grant } from './store-lease.js';
 /** How long the calls of one process may pass a lock to each other before other processes get a chance. */
 const MAX_STREAK_MS = 1_000;
 
-/** How often a call at least asks again after its wait while the store is undecided, and the longest pause before each try. */
+/** How often a call at least tries again after its wait while the store is undecided, and the longest pause before each try. */
 const MIN_TIE_BREAKS = 5;
 const TIE_BREAK_PAUSE_MS = 30;
 
@@ -33,7 +34,7 @@ export interface Polling {
   readonly queues: boolean;
 }
 
-/** One call that asks the store again and again, until it has the lock or gives up. */
+/** One call that polls the store until it has the lock or gives up. */
 export class PollingCall {
   /** Whether it has the mutex of its key. Its lease or its strategy leaves that. */
   hasTurn = false;
@@ -57,7 +58,7 @@ export class PollingCall {
     this.stored = { key: request.key, owner: polling.owners.next() };
   }
 
-  /** Makes {@link wait} reject, once its try on the way is answered and undone. */
+  /** Makes {@link wait} reject, once its pending try has got a response and is undone. */
   end(reason: Error): void {
     this.ending ??= { reason };
     if (this.hasTurn) this.calls.wake?.();
@@ -84,7 +85,7 @@ export class PollingCall {
 
   /**
    * For a call whose wait ended behind another call of its process. That one may only be waiting for the store, so "busy" needs
-   * its answer, to a try that is not older than this wait. Resolves if the turn has become free instead.
+   * its response, to a try that is not older than this wait. Resolves if the turn has become free instead.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;
@@ -186,7 +187,7 @@ export class PollingCall {
     this.isInDoubt = false;
   }
 
-  /** The lock is idle from its release until the next call asks, so that call asks sooner. */
+  /** The lock is idle from its release until the next call polls, so that call polls sooner. */
   private pauseAfter({ isNext }: LeaseAnswer): number {
     this.nextSince = isNext ? (this.nextSince ?? performance.now()) : undefined;
     const soon = Math.max(MIN_PAUSE_MS, (performance.now() - (this.nextSince ?? -Infinity)) / 2);

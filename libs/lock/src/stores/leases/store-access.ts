@@ -1,3 +1,4 @@
+/** Wraps the operations of a `LeaseStore` for the strategy, so that a store needs no timeouts, retries or error types of its own. */
 import { LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './lease-store.js';
 
@@ -69,7 +70,7 @@ export class StoreAccess {
     return released;
   }
 
-  /** Tries each open release a last time, waits at most `patience` milliseconds for them, and closes the store. */
+  /** Tries each open release a last time, waits at most `timeout` milliseconds for them, and closes the store. */
   async close(patience: number): Promise<void> {
     this.isClosing = true;
     for (const [timer, repeat] of this.repeats) {
@@ -113,7 +114,7 @@ export class StoreAccess {
 }
 
 /**
- * Rejects if the answer doesn't come within `timeout` milliseconds.
+ * Rejects if the response doesn't come within `timeout` milliseconds.
  *
  * @param onWait - gets a function that ends the wait sooner
  */
@@ -127,7 +128,7 @@ export function within<T>(
       clearTimeout(timer);
       reject(error);
     };
-    // After a pause of the process, timers run before the answers that have arrived are read.
+    // After a pause of the process, timers run before the responses that have arrived are read.
     const timer = setTimeout(() => setImmediate(fail, new Error(`no answer within ${timeout} ms`)), timeout);
     onWait?.(fail);
     answer.then((value) => {

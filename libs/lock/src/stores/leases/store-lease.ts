@@ -1,3 +1,4 @@
+/** The lease of a call that holds a lock in a `LeaseStore`. It sends the renewals and the release to that store. */
 import { ExpiringLease } from './expiring-lease.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
 import type { StoredLease } from './lease-store.js';
@@ -15,10 +16,10 @@ export interface Grant {
 export class StoreLease extends ExpiringLease {
   override readonly token: number | undefined;
   private readonly stored: StoredLease;
-  /** The longest duration that the store was asked for. */
+  /** The longest duration that was requested from the store. */
   private longest: number;
 
-  /** @param onEnd - called when the store has answered the release, or has failed to */
+  /** @param onEnd - called when the store has responded to the release, or has failed to */
   constructor(
     private readonly store: StoreAccess,
     request: LockRequest,

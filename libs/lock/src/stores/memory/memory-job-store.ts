@@ -1,6 +1,6 @@
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 
-/** The records of jobs in this process. They end with it. */
+/** Keeps the job records of `memoryLock()` in memory. They are lost when the process ends. */
 export class MemoryJobStore implements JobStore {
   private readonly texts = new Map<string, string>();
 

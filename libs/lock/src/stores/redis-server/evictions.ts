@@ -2,12 +2,12 @@
  * Notices a Redis that can delete locks to free memory.
  *
  * Even `volatile-lru` evicts locks, because they have an expiry. So `redisLock()` and `quorumLock()` refuse to start. Later they warn
- * if the policy changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3 seconds, or
- * once a minute while it is idle and eviction is off.
+ * if the policy changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3
+ * seconds, or once a minute while it is idle and eviction is off.
  */
 import type { Logger } from '@nestjs/common';
 
-/** The fields of the answer to `INFO`. */
+/** The fields of the reply to `INFO`. */
 export type ServerInfo = ReadonlyMap<string, string>;
 
 interface Memory {
@@ -40,7 +40,7 @@ export class EvictionWatch {
     private readonly factory: 'redisLock' | 'quorumLock',
     private readonly isAccepted: boolean,
     private readonly logger: Logger,
-    /** Sends `INFO` to every connected server, and passes the answers to {@link see}. */
+    /** Sends `INFO` to every connected server, and passes the replies to {@link see}. */
     private readonly ask: () => void,
   ) {}
 
@@ -50,7 +50,7 @@ export class EvictionWatch {
     return server === undefined || this.isAccepted ? undefined : this.describe(server[0], server[1].policy);
   }
 
-  /** Logs no policy during the start of a strategy, which fails with the {@link problem}. */
+  /** Logs no policy during the startup of a strategy, which fails with the {@link problem}. */
   holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;
     return start.finally(() => (this.isQuiet = false));

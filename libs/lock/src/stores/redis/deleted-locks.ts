@@ -1,6 +1,6 @@
 /**
  * Warns of held locks that another client has deleted from Redis. The core reports a grant that Redis has confirmed, and then misses
- * on the same connection before the lease is over. That rules out an expiry, a restart, a fail-over and a release that was sent twice.
+ * on the same connection before the lease is over. That rules out an expiry, a restart, a failover and a release that was sent twice.
  *
  * A forced release is left to rule out. It keeps the lock's counter, and sends the holder a message:
  *

@@ -1,3 +1,4 @@
+/** Gives a `LockUnavailableError` of `redisLock()` the advice that fits its cause. */
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
 import {
   adviceOnRefusal,
@@ -7,7 +8,7 @@ import {
   MissingRights,
 } from '../redis-server/refusals.js';
 
-/** For a Redis that was reached, so that address, password and TLS are right. */
+/** The advice for a failure of a Redis that was reached, so that address, password and TLS are known to be right. */
 export const AWAIT_REDIS = 'Calls work again when Redis does.';
 
 /** Replaces the general advice of an error where its cause says more. Returns all other errors as they are. */

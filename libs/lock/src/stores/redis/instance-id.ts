@@ -1,3 +1,4 @@
+/** The id by which Redis and other processes know one instance of `redisLock()`. */
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 

@@ -15,13 +15,13 @@ import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
 /**
- * How long a non-waiting call gives Redis to answer (milliseconds). That includes a second try on a new connection.
+ * How long a non-waiting call gives Redis to reply (milliseconds). That includes a second try on a new connection.
  * It is also how long a confirmation waits for a new connection, counted from the loss of the old one.
  */
 const ANSWER_TIMEOUT = 1_000;
 
 /**
- * How often a call whose wait is over looks for a late answer. It ignores shorter blocks of the event loop.
+ * How often a call whose wait is over looks for a late reply. It ignores shorter blocks of the event loop.
  * It is also how often a confirmation looks for its new connection.
  */
 const ANSWER_POLL_MS = 10;
@@ -29,7 +29,7 @@ const ANSWER_POLL_MS = 10;
 /** Gets an error if Redis did not do it. */
 type Outcome = (failure: Error | undefined) => void;
 
-/** One call: first it waits for the lock, then it is its lease. */
+/** One call of `redisLock()`. The object first waits for the lock, and then serves as the call's lease. */
 export class RedisCall implements Caller, StrategyLease {
   readonly waits: boolean;
   readonly ttl: number;
@@ -116,11 +116,11 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * A blocked event loop can use up the wait before a healthy Redis could answer. "Unavailable" would then let
-   * `whenUnavailable: 'run'` run beside a holder. So a call without an answer gets the blocked time back, once.
-   * For the same reason, a remainder of a wait has {@link LATE_ANSWER_MS} for its answer.
+   * A blocked event loop can use up the wait before a healthy Redis could reply. "Unavailable" would then let
+   * `whenUnavailable: 'run'` run beside a holder. So a call without a reply waits longer by the blocked time, once.
+   * For the same reason, a remainder of a wait has {@link MIN_RESPONSE_TIME_MS} for its reply.
    *
-   * @param answerBy - the end of that extra time
+   * @param replyBy - the end of that extra time
    */
   private waitUntil(time: number, answerBy?: number): void {
     if (this.reject === undefined) return;
@@ -134,7 +134,7 @@ export class RedisCall implements Caller, StrategyLease {
       if (now + ANSWER_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
       else this.waitUntil(now + ANSWER_POLL_MS, endsAt);
     };
-    // After a pause of the process, Node runs timers before it reads answers that have arrived.
+    // After a pause of the process, Node runs timers before it reads replies that have arrived.
     this.alarm = route.clock.at(time, () => setImmediate(timeOut));
   }
 
@@ -165,7 +165,7 @@ export class RedisCall implements Caller, StrategyLease {
     return this.route.remaining(this);
   }
 
-  /** One after the other, so that each answer belongs to its request. */
+  /** One after the other, so that each reply belongs to its request. */
   extend(duration: number): Promise<void> {
     const ask = isConfirmation(this.signal, duration) ? () => this.confirm() : () => this.extendNow(duration);
     const extended = (this.extending ?? Promise.resolve()).then(ask);
@@ -219,7 +219,7 @@ export class RedisCall implements Caller, StrategyLease {
 
   private stopWaiting(): void {
     this.alarm?.stop();
-    // Otherwise V8 keeps ended calls for a while, and garbage takes up to a third of a free lock's processor time.
+    // Otherwise V8 keeps ended calls for a while, and garbage takes up to a third of a free lock's CPU time.
     this.alarm = this.resolve = this.reject = undefined;
     if (this.onAborted !== undefined) this.request.signal?.removeEventListener('abort', this.onAborted);
   }

@@ -1,3 +1,4 @@
+/** Lets the processes that share a Redis query each other over pub/sub: for their locks, or to release one. */
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockPeers } from '../../contracts/lock-strategy.js';
 import { Logger } from '../../utils/logger.js';

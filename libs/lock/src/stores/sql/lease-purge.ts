@@ -11,13 +11,13 @@ const ROWS_PER_STEP = 500;
 const ROWS_PER_TAKE = 4;
 
 /**
- * Deletes unused rows at the pace at which rows come. It walks round the table in the order of the ids, so the table needs no
- * second index, which every renewal would have to update. Every process does this, each from a random place.
+ * Deletes unused rows of the lease table at the pace at which rows come. It walks round the table in the order of the ids, so the table
+ * needs no second index, which every renewal would have to update. Every process does this, each from a random place.
  */
 export class LeasePurge {
   private after = randomBytes(4).toString('hex');
   private takes = 0;
-  /** Undefined until the start. */
+  /** Undefined until startup. */
   private table: LeaseTable | undefined;
   private timer: NodeJS.Timeout | undefined;
   private last = { beganAt: 0, ended: Promise.resolve() };

@@ -1,3 +1,4 @@
+/** Runs the statements of `sql/lease-table.ts` for `sqlLock()`, and reads their results. */
 import {
   leaseRowOf,
   forcedIdOf,
@@ -14,7 +15,7 @@ export type Renewal = 'renewed' | 'forced' | 'lost';
 
 /** The rows of a lease table through one connection. Calls of the same operation that wait for it share one statement. */
 export class LeaseRows {
-  /** Resolves to the token, or to undefined if the take was refused. */
+  /** Resolves to the token, or to undefined if the lock was not free. */
   readonly take: (take: RowTake) => Promise<number | undefined>;
   readonly renew: (change: RowChange) => Promise<Renewal>;
   readonly release: (change: RowChange) => Promise<void>;

@@ -15,7 +15,7 @@ import { IdleTimer } from './idle-timer.js';
 import { SerialConnection, type Run } from './serial-connection.js';
 import { scriptAdvice, type TableSettings } from './table-setup.js';
 
-/** The longest time for which the unused connection stays open. An open live page asks more often. */
+/** The longest time for which the unused connection stays open. An open dashboard polls more often. */
 const MAX_IDLE_MS = 5_000;
 
 /** The least time between two purges of one process. */

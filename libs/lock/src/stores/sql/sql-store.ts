@@ -1,5 +1,6 @@
 /**
- * Leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no session has state.
+ * The store of `sqlLock()`. It keeps leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no
+ * session has state.
  *
  * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other. They never join a
  * transaction of the application.
@@ -11,7 +12,7 @@
  *
  * **A free lock** is one statement to take it, and one to release it.
  *
- * **No process starves.** A waiter that is refused *reserves* the row, unless one that has waited longer did. A reserved lock
+ * **No process starves.** A waiter that finds the lock held *reserves* the row, unless one that has waited longer did. A reserved lock
  * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
  */
 import {
@@ -89,7 +90,7 @@ export class SqlStore implements AdvisingStore {
   private readonly purge: LeasePurge;
   private readonly idle: IdleTimer;
   private ready: Ready | undefined;
-  /** A job of the connection, so that no operation shares the failure of a set-up that is older than it. */
+  /** A job of the connection, so that no operation shares the failure of a setup that is older than it. */
   private readonly findTable: (_: void) => Promise<Ready>;
 
   constructor(
@@ -163,7 +164,7 @@ export class SqlStore implements AdvisingStore {
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
       // A free lock that is reserved doesn't count as busy, so even a non-waiting call waits for the reservation. If its waiter has stopped
-      // asking, the reservation expires within about half a second with the default `retryDelay`.
+      // polling, the reservation expires within about half a second with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }
@@ -337,7 +338,7 @@ function holderOf({ owner, token, takenAt, heldFor, remaining }: LeaseRow): Lock
   return { name: processOf(owner), since: new Date(takenAt), heldFor, remaining, token };
 }
 
-/** Starts the fallback when the first has failed, or is not answered after `delay` milliseconds. The first answer counts. */
+/** Starts the fallback when the first has failed, or has no response after `delay` milliseconds. The first response counts. */
 function withFallback<T>(first: Promise<T>, delay: number, fallback: () => Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
     let second: Promise<T> | undefined;

@@ -1,3 +1,4 @@
+/** Finds or creates the lease table of `sqlLock()`, and words the advice for a table that is missing. */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { asTableError } from '../../contracts/internal/table-errors.js';
 import { errorText } from '../../sql/failures.js';
@@ -12,7 +13,9 @@ export interface TableSettings {
   readonly createTable: boolean;
 }
 
-/** Names the command that prints the SQL of a table. An administrator who runs that SQL has another `search_path` than the application. */
+/**
+ * Names the CLI command that prints the SQL of a table. An administrator who runs that SQL has another `search_path` than the application.
+ */
 export function scriptAdvice(
   { id }: SqlDriver,
   flag: '--leases' | '--jobs',

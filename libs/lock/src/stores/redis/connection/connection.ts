@@ -1,3 +1,4 @@
+/** One open connection to a Redis server. It sends the scripts and subscriptions of locks, and notices when the server falls silent. */
 import { Command, type Redis } from 'ioredis';
 import { isErrorReply } from '../../redis-server/refusals.js';
 import { RedisClock } from '../core/redis-clock.js';
@@ -7,7 +8,7 @@ import type { ScriptName, ServerConnection } from '../lock-route.types.js';
 import { InboxWatch } from './inbox-watch.js';
 import type { ServerFacts } from './server-info.js';
 
-/** How long a server with unanswered commands may be silent (milliseconds). A half-open connection emits no error. */
+/** How long a server that owes replies may be silent (milliseconds). A half-open connection emits no error. */
 const MAX_SILENCE = 2_000;
 
 /** After this silence beyond a round trip, another connection is tried (milliseconds). A non-waiting call has one second for both. */
@@ -21,7 +22,7 @@ const REPLICATION_TIMEOUT = 500;
  */
 const MAX_PACKET = 32;
 
-/** Ends a connection whose server has not answered in time. */
+/** Ends a connection whose server has not replied in time. */
 export class SilenceError extends Error {}
 
 /** Callbacks of a {@link Connection}. */
@@ -37,7 +38,7 @@ export interface ConnectionOwner {
  */
 export class Connection implements ServerConnection {
   readonly clock = new RedisClock();
-  /** Whether any command since the handshake was answered. */
+  /** Whether any command since the handshake got a reply. */
   hasAnswered = false;
   private isEnded = false;
   private isOverdue = false;
@@ -50,7 +51,7 @@ export class Connection implements ServerConnection {
   private isCounting = false;
   /** Those that wait for the next count of replicas. */
   private readonly uncounted: ((replicas: number | Error) => void)[] = [];
-  /** Subscriptions without an answer. */
+  /** Subscriptions without a reply. */
   private readonly subscribing = new Set<Command>();
   /** Scripts whose text was sent on this connection. From then on their hash is enough. */
   private readonly known = new Set<ScriptName>();
@@ -61,7 +62,7 @@ export class Connection implements ServerConnection {
     private readonly inbox: Redis,
     private readonly localClock: LocalClock,
     private readonly owner: ConnectionOwner,
-    /** Milliseconds that an answer took at the handshake. */
+    /** Milliseconds that a reply took at the handshake. */
     private readonly roundTrip: number,
   ) {
     for (const socket of this.sockets) {
@@ -72,7 +73,7 @@ export class Connection implements ServerConnection {
     inbox.on('moved', () => this.rejectSubscriptions());
   }
 
-  /** Whether an answer is overdue. Either the server is slow, or a proxy has dropped a socket without a word. */
+  /** Whether a reply is overdue. Either the server is slow, or a proxy has dropped a socket without a word. */
   get isSuspect(): boolean {
     return this.isOverdue || this.inboxWatch?.isSilent === true;
   }
@@ -129,7 +130,7 @@ export class Connection implements ServerConnection {
     this.known.delete(script);
   }
 
-  /** One `WAIT` at a time, which answers for all writes before it. While replicas are down, each holds up later commands. */
+  /** One `WAIT` at a time, which covers all writes before it. While replicas are down, each holds up later commands. */
   countReplicas(wanted: number, answered: (replicas: number | Error) => void): void {
     this.uncounted.push(answered);
     if (this.isCounting) return;
@@ -165,7 +166,7 @@ export class Connection implements ServerConnection {
     if (this.inbox !== this.commands) await this.inbox.ping().catch(() => undefined);
   }
 
-  /** Doesn't count as a command without an answer, so it never ends a connection that no lock waits on. */
+  /** Doesn't count as a command without a reply, so it never ends a connection that no lock waits on. */
   info(): Promise<string> {
     return this.commands.info();
   }
@@ -179,7 +180,7 @@ export class Connection implements ServerConnection {
     this.sockets.forEach(disconnect);
   }
 
-  /** ioredis 5 only emits an event when a slot has moved, and the subscription gets no answer. */
+  /** ioredis 5 only emits an event when a slot has moved, and the subscription gets no reply. */
   private rejectSubscriptions(): void {
     const error = new Error('MOVED: the slot of the channel has moved');
     error.name = 'ReplyError';
@@ -195,7 +196,7 @@ export class Connection implements ServerConnection {
     this.expectAnswer();
     this.cork();
     const command = new Command(name, [], { replyEncoding: 'utf8' });
-    // The constructor would flatten and convert these strings, which takes 5 % of a free lock's processor time.
+    // The constructor would flatten and convert these strings, which takes 5 % of a free lock's CPU time.
     command.args = args;
     const sent = socket.sendCommand(command) as Promise<unknown>;
     // With tracing on, ioredis returns another promise, which settles later: messages could overtake replies.
@@ -236,7 +237,7 @@ export class Connection implements ServerConnection {
   }
 
   private uncork(stream: Redis['stream']): void {
-    // The turn may have blocked the event loop for long. Redis owes no answer before the commands have left.
+    // The turn may have blocked the event loop for long. Redis owes no reply before the commands have left.
     if (this.unanswered <= this.corked) this.heardAt = this.localClock.now();
     this.corked = 0;
     stream.uncork();
@@ -262,7 +263,7 @@ export class Connection implements ServerConnection {
     const silence = this.localClock.now() - this.heardAt;
     const usual = this.roundTrip + (this.isCounting ? REPLICATION_TIMEOUT : 0);
     const limit = this.isOverdue ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);
-    // Soon also while it is suspect, because an answer and a new silence may follow.
+    // Soon also while it is suspect, because a reply and a new silence may follow.
     if (silence < limit)
       this.silence = setTimeout(() => this.checkSilence(), Math.min(limit - silence, SUSPECT_SILENCE));
     // This process may have been paused, so it first reads what has arrived.
@@ -279,7 +280,7 @@ export class Connection implements ServerConnection {
 
 /** Ends a connection without waiting for the other side, which may be paused. */
 export function disconnect(socket: Redis): void {
-  // Also one that has ended already: behind Sentinel its watch for fail-overs has connections of its own.
+  // Also one that has ended already: behind Sentinel its watch for failovers has connections of its own.
   socket.disconnect();
   socket.stream?.destroy();
 }

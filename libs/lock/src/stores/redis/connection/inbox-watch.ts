@@ -6,7 +6,7 @@ const CHECK_PAUSE_MS = 5_000;
 const MAX_SILENCE_MS = 2_000;
 
 /**
- * Notices that the socket for messages has fallen silent, where that is a second socket (RESP2). No command waits for an answer
+ * Notices that the socket for messages has fallen silent, where that is a second socket (RESP2). No command waits for a reply
  * there, so every hand-off would get lost unnoticed. It checks only while locks are used, and never on a Cluster. Until the socket is
  * replaced, waiters can fail with `LockBusyError` for some seconds.
  */

@@ -1,6 +1,6 @@
 /**
- * The first connection to a server tries all that locks will send. Otherwise a missing right shows when calls first contend, in another
- * process, and looks like a busy lock. The trial uses made-up keys, and stores nothing.
+ * The first connection to a server tries every command that locks will send. Otherwise a missing ACL permission would show only when calls
+ * first contend, in another process, and would look like a busy lock. The trial uses made-up keys, and stores nothing.
  */
 import type { Redis } from 'ioredis';
 import {
@@ -43,10 +43,10 @@ export interface TrialSettings {
 export interface Verdict {
   /** Whether hand-offs use sharded channels. */
   readonly sharded: boolean;
-  /** What no lock works without, so the start fails: an essential command or channel, or WAIT with `replicas`. */
+  /** What no lock works without, so the startup fails: an essential command or channel, or WAIT with `replicas`. */
   readonly missing: readonly string[];
   /**
-   * What may be missing, so the start only warns. An ACL that names each resource refuses the keys of the trial, and on a Cluster its
+   * What may be missing, so the startup only warns. An ACL that names each resource refuses the keys of the trial, and on a Cluster its
    * channel, but those of no lock.
    */
   readonly doubts: readonly string[];
@@ -58,7 +58,7 @@ export interface Sockets {
   readonly inbox: Redis;
 }
 
-/** Leaves no subscription behind. */
+/** Tries the commands and channels that locks need, and reports what the server forbids. It leaves no subscription behind. */
 export async function tryServer(
   sockets: Sockets,
   sharded: boolean,

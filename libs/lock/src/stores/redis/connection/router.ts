@@ -1,3 +1,7 @@
+/**
+ * A **router** knows which Redis server has a key, and keeps a connection to each server. This file has the interface, and the router for a
+ * single server. `cluster-router.ts` has the one for a Cluster.
+ */
 import { unreachable } from '../lock-route.js';
 import type { Servers } from '../lock-route.types.js';
 import type { ConnectionSource } from './connection-source.js';

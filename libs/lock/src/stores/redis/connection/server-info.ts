@@ -1,3 +1,4 @@
+/** Queries a Redis server during the handshake of a connection, to learn what it supports and whether it can keep locks. */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -32,7 +33,7 @@ export interface ServerFacts {
 }
 
 /**
- * Asks a connection that has just been made.
+ * Queries the server over a connection that has just been made.
  *
  * @throws {LockConfigurationError} the server can't keep a lock: it is too old.
  */
@@ -63,7 +64,7 @@ export async function askServer(connection: Redis): Promise<ServerFacts> {
     runId: fields.get('run_id'),
     startedAt: uptime === undefined ? undefined : now - Number(uptime) * 1_000,
     wasReplica: Number(fields.get('total_net_repl_input_bytes')) > 0,
-    // A server answers null for a command that it has not, whatever version it says to be.
+    // A server replies with null for a command that it has not, whatever version it says to be.
     sharded: spublish === undefined ? version >= 7 : Array.isArray(spublish[0]),
     resp3: Number(valueOf('proto')) === 3,
     client: id !== undefined && address !== undefined ? { id, address } : undefined,
@@ -73,7 +74,7 @@ export async function askServer(connection: Redis): Promise<ServerFacts> {
   };
 }
 
-/** Error replies only say that we may not ask; a broken connection has to fail the handshake. */
+/** Error replies only say that we may not send the command; a broken connection has to fail the handshake. */
 function orElse<T>(instead: T): (error: Error) => T {
   return (error) => {
     if (!isErrorReply(error) || /^(LOADING|NOAUTH|MASTERDOWN)/.test(error.message)) throw error;
@@ -91,7 +92,9 @@ function refuseUnfit(fields: ServerInfo): void {
   if (isReplica(fields)) throw new ReplicaError();
 }
 
-/** Waits a while for the server to load its data, and resolves to whether it has. It asks by a script, because an ACL may forbid INFO. */
+/**
+ * Waits a while for the server to load its data, and resolves to whether it has. It checks with a script, because an ACL may forbid INFO.
+ */
 export async function awaitData(connection: Redis): Promise<boolean> {
   const endsAt = performance.now() + MAX_LOADING_WAIT_MS;
   while (saysLoading(await answerTo(connection.eval('return 0', 0)))) {
@@ -109,7 +112,7 @@ export function isReplica(info: ServerInfo): boolean {
   return (info.get('role') ?? 'master') !== 'master';
 }
 
-/** The address leads to a replica, as it does for a while after a fail-over. */
+/** The address leads to a replica, as it does for a while after a failover. */
 export class ReplicaError extends Error {
   constructor() {
     super("the server is a replica and can't be written to");

@@ -2,8 +2,8 @@ import type { Caller, Conversation } from './lock-core.types.js';
 import type { ReportedGrant } from './wire.js';
 
 /*
- * What exists here and in Redis: an entry waits in the queue, and a grant is what the first entries become.
- * Times are of the local clock, unless they say otherwise.
+ * The two things that both this process and Redis keep track of. An entry waits in the queue, and a grant is what the first entries become
+ * when they get the lock. Times are of the local clock, unless they say otherwise.
  */
 
 /** An entry of Redis' queue. Calls that came together share it. */
@@ -18,7 +18,7 @@ export interface Entry {
   readonly limit: number;
   /** False for a non-waiting call: it is granted at once, or never queued. */
   readonly waits: boolean;
-  /** When its first call asked. */
+  /** When its first call requested the lock. */
   readonly askedAt: number;
   ticket: string;
   /** The order of the last call that it may serve. */
@@ -46,7 +46,7 @@ interface Holder {
    * The token of the grant that served the call. Redis may have lost that grant since, and given the process another.
    */
   readonly grantToken: string;
-  /** The end that the holder asked for by `extend`, until that is answered, or 0. */
+  /** The end that the holder requested by `extend`, until Redis has replied, or 0. */
   extendUntil: number;
 }
 
@@ -79,7 +79,7 @@ export class Grant {
   /** When a reply last reported its lease, and how many milliseconds Redis had left of that. */
   private renewedAt: number;
   private renewedFor: number;
-  /** When its holder last asked for more time. */
+  /** When its holder last requested more time. */
   private extendedAt = -Infinity;
   /** Whether enough replicas have it. `WAIT` counts only what the current connection wrote. */
   replication: 'not written' | 'written' | 'asked' | 'done';
@@ -177,7 +177,7 @@ export class Grant {
     if (this.replication !== 'done') this.replication = 'not written';
   }
 
-  /** The holder asks for more time. The command is sent at once, even if a renewal is on its way. */
+  /** The holder requests more time. The command is sent at once, even if a renewal is on its way. */
   extend(until: number, now: number): void {
     if (this.holder !== undefined) this.holder.extendUntil = until;
     this.extendedAt = now;
@@ -187,7 +187,7 @@ export class Grant {
   }
 
   /**
-   * The lease to ask for while the grant is in use: a `ttl`, or what its holder relies on, because Redis may have lost the lock.
+   * The lease to request while the grant is in use: a `ttl`, or what its holder relies on, because Redis may have lost the lock.
    * Only `extend` moves the deadline further: if the holder dies, others wait until then.
    */
   leaseToRenew(now: number): number {
@@ -222,13 +222,13 @@ export class Grant {
       this.endExtension(undefined);
   }
 
-  /** A renewal was refused, or too few replicas have it. The lease keeps its end. */
+  /** Redis has rejected a renewal, or too few replicas have it. The lease keeps its end. */
   renewalFailed(error: Error, retryAt: number): void {
     this.renewAt = retryAt;
     this.endExtension(error);
   }
 
-  /** Answers the holder that asked for more time. */
+  /** Responds to the holder that requested more time. */
   endExtension(failure: Error | undefined): void {
     const { holder } = this;
     if (holder === undefined || holder.extendUntil === 0) return;
@@ -236,7 +236,7 @@ export class Grant {
     holder.call.extended(failure);
   }
 
-  /** A third of the `ttl` after Redis last answered, however long the lease is: Redis may have lost the lock. */
+  /** A third of the `ttl` after Redis last replied, however long the lease is: Redis may have lost the lock. */
   private scheduleRenewal(): void {
     if (this.renewAt === Infinity) return;
     const ttl = this.holder?.call.ttl ?? this.lease;
@@ -255,12 +255,12 @@ export function deadlineOf(beganAt: number, lease: number): number {
   return Math.floor((beganAt + lease - 2) / window - 1) * window;
 }
 
-/** The lease to ask for, so that the lock is usable for this long. */
+/** The lease to request, so that the lock is usable for this long. */
 function leaseFor(duration: number): number {
   return Math.ceil((duration + 4) / 0.98);
 }
 
-/** The lease that a call needs. `holdAtLeast` counts from when the caller has the lock, so there is room for a slow answer. */
+/** The lease that a call needs. `holdAtLeast` counts from when the caller has the lock, so there is room for a slow reply. */
 export function leaseOf({ ttl, holdAtLeast }: Caller): number {
   return Math.max(Math.ceil(ttl), holdAtLeast === 0 ? 0 : leaseFor(holdAtLeast) + 500);
 }

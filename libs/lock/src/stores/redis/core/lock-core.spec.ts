@@ -78,7 +78,7 @@ class Scene {
     return call;
   }
 
-  /** Answers the oldest command. */
+  /** Replies to the oldest command. */
   reply(text: string): void {
     const command = this.sent.shift();
     if (command === undefined) throw new Error('Nothing was sent.');
@@ -309,7 +309,7 @@ describe('the core of a lock', () => {
     scene.core.setConversation(undefined, scene.now, new Error('the connection was closed'));
     scene.takeSent();
     scene.connect();
-    // The third one never got an answer, so it has no ticket.
+    // The third one never got a reply, so it has no ticket.
     expect(scene.takeSent()).toEqual([
       'W2:1:10000:1:0000000000000007,4:1:10000:1:0000000000000008,6:1:10000:1:0',
     ]);

@@ -1,3 +1,5 @@
+/** Relates the times in Redis' replies to the local clock, so that a lease ends in this process before it ends in Redis. */
+
 /** Clocks drift apart by at most this share of the time that passes: ten times what a quartz does. */
 export const DRIFT = 0.001;
 

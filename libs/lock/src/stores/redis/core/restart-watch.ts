@@ -1,3 +1,7 @@
+/**
+ * A Redis that has restarted may have forgotten held locks. This file decides after which starts a grace period keeps locks closed, so that
+ * their holders can reclaim them.
+ */
 import type { RecentStart } from './lock-core.types.js';
 import type { RedisClock } from './redis-clock.js';
 import { ServerStart } from './server-start.js';
@@ -13,7 +17,7 @@ export type AfterRestart = 'seen' | 'young' | 'always';
 
 /**
  * The default `ttl`. Holders with a longer one need no more, because they reclaim their locks as soon as they have reconnected. The
- * limit lets an application wait at its start until no call meets a grace period.
+ * limit lets an application wait at startup until no call meets a grace period.
  */
 export const YOUTH_MS = 10_000;
 

@@ -5,7 +5,7 @@ import { ServerStart } from './server-start.js';
 const START = 1_800_000_000_000;
 const AHEAD = 9 * 3_600_000;
 
-/** Asks at a local time, just after a reply by the right clock. The server has started at the local time 0. */
+/** Queries at a local time, just after a reply by the right clock. The server has started at the local time 0. */
 function ask(start: ServerStart, gracePeriod: number, now: number): string | undefined {
   const clock = new RedisClock();
   clock.observe(START + now, now, now);

@@ -1,3 +1,5 @@
+/** Parses the compact replies and messages of the Lua scripts. The header of each script describes its format. */
+
 /** What Redis says about one lock: a reply to `sync`, or a message of an inbox. Times are of Redis' clock. */
 export interface LockReport {
   readonly now: number;

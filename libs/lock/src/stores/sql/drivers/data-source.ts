@@ -1,6 +1,6 @@
 /**
- * The option `dataSource`: where TypeORM keeps the settings of a data source's primary server. Nothing here imports TypeORM, because
- * `sqlLock()` works without it.
+ * Implements the option `dataSource` of `sqlLock()`: it reads the connection settings of the primary server from a TypeORM data source.
+ * Nothing here imports TypeORM, because `sqlLock()` works without it.
  *
  * The settings are those of the data source's pool, as with the option `pool`. Until there is a pool, they are those that TypeORM will
  * give it. So a lock can be taken before `initialize()`, and released after `destroy()`.
@@ -49,7 +49,7 @@ export function databaseOf(given: unknown, nest: StrategyContext): Database {
         try {
           return find().driver.name;
         } catch {
-          // The start reports that error, if it lasts.
+          // The startup reports that error, if it lasts.
           return 'The database';
         }
       },

@@ -1,3 +1,7 @@
+/**
+ * Checks and corrects the `options` that a user of `sqlLock()` gives for `pg` or `mysql2`. A driver ignores an option that it doesn't know,
+ * and would then connect to localhost.
+ */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { tlsOf } from '../../../contracts/options/settings.js';
 import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
@@ -37,7 +41,10 @@ export function urlAmong(
   return { name, url, others };
 }
 
-/** The options with the text of `ssl` read. The same object if there is none, because its settings may be renewed. */
+/**
+ * Parses an `ssl` option that is given as text. Without such a text it returns the same object, because the application may renew the
+ * settings in that object.
+ */
 export function withTls(options: object, kind: Kind): object {
   const { ssl: given } = options as Options;
   const read = tlsOf(given);

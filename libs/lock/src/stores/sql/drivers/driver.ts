@@ -1,8 +1,9 @@
+/** What `sqlLock()` needs of a database driver. `pg.ts` and `mysql2.ts` implement it. */
 import { type OptionalPackage, unfitPackage } from '../../../contracts/options/optional-packages.js';
 import type { JobTable } from '../../../sql/job-table.js';
 import type { LeaseTable } from '../../../sql/lease-table.js';
 
-/** The answer to one statement. Values are text or null, whatever parsers the application has set. */
+/** The response to one statement. Values are text or null, whatever parsers the application has set. */
 export interface SqlResult {
   readonly rows: readonly Readonly<Record<string, unknown>>[];
   /** Number of rows that it changed. */
@@ -17,7 +18,7 @@ export interface SqlConnection {
   readonly opened: Promise<void>;
   /** Runs one statement, and commits it. */
   run(statement: string): Promise<SqlResult>;
-  /** Says goodbye to the server if it can, and closes the socket without waiting for an answer. */
+  /** Says goodbye to the server if it can, and closes the socket without waiting for a response. */
   end(): void;
 }
 
@@ -27,13 +28,13 @@ export interface SqlConnection {
  */
 export type SqlFailure = 'conflict' | 'no table' | 'schema' | 'read-only';
 
-/** A package, and a way to its database. */
+/** A driver package, such as `pg`, together with the settings for one database. */
 export interface SqlDriver {
   /** For messages. */
   readonly name: string;
-  /** Its word in the command `schema`. */
+  /** The database's name in the CLI command `schema`. */
   readonly id: string;
-  /** Answers the `home` of the table, where no schema is given. */
+  /** Returns the `home` of the table, where no schema is given. */
   readonly findSchema: string;
   /** The codes of errors, by what they mean. */
   readonly failures: Readonly<Record<SqlFailure, readonly (string | number)[]>>;

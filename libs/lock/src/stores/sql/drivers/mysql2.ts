@@ -1,3 +1,4 @@
+/** The driver of `sqlLock()` for MySQL and MariaDB, on the package `mysql2`. */
 import type { Socket } from 'node:net';
 import type { Connection, QueryError, ResultSetHeader, TypeCastField } from 'mysql2';
 import { MysqlJobTable } from '../../../sql/mysql-family/mysql-job-table.js';
@@ -33,7 +34,7 @@ interface ConnectionConfig {
 const MULTI_STATEMENTS = 0x1_0000;
 const UTF8MB4 = 224;
 
-/** Replaces the options that would change statements or their answers. */
+/** Replaces the options that would change statements or their responses. */
 const PLAIN = {
   typeCast: (field: TypeCastField) => field.string('utf8'),
   // No statement has placeholders, and the search for them takes 3 µs.
@@ -51,8 +52,8 @@ const READ_ONLY = 1290;
 const CHECK_WRITABLE = "SET @is_writable = ~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
 
 /**
- * Answers the `setting` 0 if {@link IS_WRITABLE} works inside a write. The setting must be a number, and replicas must get the rows of such a
- * write, instead of evaluating it again with their own `read_only`.
+ * Returns the `setting` 0 if {@link IS_WRITABLE} works inside a write. The setting must be a number, and replicas must get the rows of such
+ * a write, instead of evaluating it again with their own `read_only`.
  */
 const CAN_CHECK_INSIDE = `SELECT @@global.read_only AS setting FROM DUAL
   WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'`;
@@ -73,7 +74,7 @@ export function mysqlDriver(source: DriverSource): SqlDriver {
     const { url, options, password } = source;
     return unusedPool(mysql, password ? { ...options, password: password() } : options, url);
   };
-  // Refuses wrong options at the start.
+  // Wrong options fail the startup.
   readSource();
   return {
     name: 'MySQL or MariaDB',

@@ -13,8 +13,9 @@ const MYSQL_TLS = new Map<string, object | undefined>([
 ]);
 
 /**
- * Reads what the drivers would get wrong in the URLs of managed services. pg lets `sslmode` replace the option `ssl` with its
- * certificate, and ignores Prisma's `schema`. mysql2 ignores `ssl-mode`, and would connect without TLS.
+ * Turns the `url` of `sqlLock()` into the settings of a driver. It handles what the drivers would get wrong in the URLs of managed
+ * services. pg lets `sslmode` replace the option `ssl` with its certificate, and ignores Prisma's `schema`. mysql2 ignores `ssl-mode`, and
+ * would connect without TLS.
  *
  * @throws {LockConfigurationError} the TLS mode is unknown or can't be kept, or pg would ignore an option that says where the locks are.
  */
