@@ -1,3 +1,4 @@
+/** The application in which `describeDataLayer` runs its cases: the user's data layer, with locks in memory. */
 import { Module, type INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import {

@@ -1,9 +1,13 @@
+/** The test cases of `describeDataLayer`, in groups by what a layer supports. */
 import { outsideLocks } from '../../core/context/outside-locks.js';
 import { afterCommit } from '../../core/context/after-commit.js';
 import { answerOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
 import { PATIENCE, type TransactionBench } from './transaction-bench.js';
 
-/** The promises of a transaction that `describeDataLayer` checks, by the titles of their tests. A case that can't run here resolves to the reason. */
+/**
+ * The promises of a transaction that `describeDataLayer` checks, by the titles of their tests. A case that can't run here resolves to the
+ * reason.
+ */
 export type LayerCases = Readonly<Record<string, (bench: TransactionBench) => Promise<string | void>>>;
 
 const FAILURE = new Error('The case makes this work fail.');

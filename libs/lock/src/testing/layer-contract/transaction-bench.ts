@@ -1,3 +1,4 @@
+/** The fixture that the cases of `layer.cases.ts` work with, so that the same cases run on every ORM and strategy. */
 import { randomUUID } from 'node:crypto';
 import { currentLease } from '../../core/call/lease.js';
 import type { LockRunOptions, LockService } from '../../core/service/lock.service.js';

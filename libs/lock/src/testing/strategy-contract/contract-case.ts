@@ -1,3 +1,4 @@
+/** The type of a test case of the contract suite, and the filters that say to which strategies a case applies. */
 import type { LockTraits } from '../../contracts/lock-strategy.js';
 import type { Arena } from './arena.js';
 

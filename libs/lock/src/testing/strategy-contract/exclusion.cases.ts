@@ -14,7 +14,7 @@ const REPETITIONS = 1_000 * SCALE;
 /** The longest key that every strategy must take. */
 const MAX_KEY_BYTES = 1_024;
 
-/** One holder per key. */
+/** The cases that test mutual exclusion: a key has one holder at a time. */
 export const exclusionCases: readonly ContractCase[] = [
   {
     title: 'has exactly the traits that it is tested for',

@@ -8,7 +8,7 @@ const WAITERS = 8;
 const LONG_HOLD = 10_000;
 const RACES = 100 * SCALE;
 
-/** How long a lock is held, and how it is lost. */
+/** The cases that test how long a lock is held, and how it is lost. */
 export const leaseCases: readonly ContractCase[] = [
   {
     title: 'renews the lease as long as its holder runs',

@@ -10,7 +10,7 @@ const READERS = 6;
 const reader = { limit: Infinity };
 const writer = {};
 
-/** Several holders of one lock at the same time. */
+/** The cases that test locks with several holders at the same time. */
 export const limitsCases: readonly ContractCase[] = [
   {
     title: `grants ${LIMIT} of ${CALLERS} calls together, and the next one per release`,
@@ -187,7 +187,7 @@ class Line {
     count: number,
     contenders = this.attempts.map(({ contender }) => contender),
   ): Promise<void> {
-    // A grant has most likely arrived when the store has answered a later question of the same contender.
+    // A grant has most likely arrived when the store has responded to a later request of the same contender.
     await Promise.all([...new Set(contenders)].map((contender) => contender.inspect(this.key)));
     promiseEqual('no other call gets the lock', this.attempts.filter(({ settled }) => settled).length, count);
   }

@@ -1,3 +1,4 @@
+/** Runs a contender in a child process, so that the cases can test what happens when a holder is killed or paused. */
 import { type ChildProcess, fork, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { Contender, ContenderError, type ContenderLine } from './contender.js';

@@ -7,7 +7,7 @@ import { type ContractCase, everyStrategy } from './contract-case.js';
 /** Milliseconds. No case waits for its end. */
 const LONG = 60_000;
 
-/** `forceRelease(key, { token })`. A strategy without `forceReleaseByToken` passes, because the library refuses the call. */
+/** The cases that test `forceRelease(key, { token })`. A strategy without `forceReleaseByToken` passes, because the library then throws. */
 export const tokensCases: readonly ContractCase[] = [
   {
     title: 'frees only the holder with the token, or refuses tokens',

@@ -11,7 +11,7 @@ const PROBES = 20;
 /** On a fast machine all waiters have arrived by then, and short waits end while the lock is handed off. */
 const SHORT_WAIT = 1_000;
 
-/** How a wait ends, and which waiter comes next. */
+/** The cases that test how a wait ends, and which waiter comes next. */
 export const waitingCases: readonly ContractCase[] = [
   {
     title: `gives up after ${WAIT} ms, and names the busy key`,
@@ -103,7 +103,7 @@ export const waitingCases: readonly ContractCase[] = [
 
       const { at: released } = await lock.release();
       const records = await serveAll(arena, [first, last]);
-      // A lease outlasts our patience: a lock that waits for the dead process to lose its lease fails here.
+      // A lease outlasts the timeout `patience`: a lock that waits for the dead process to lose its lease fails here.
       promiseEqual('both remaining waiters get the lock', records.length, 2);
       const inTurn = records.every(({ grantedAt }) => grantedAt >= released);
       promise('no waiter gets the lock before its release', inTurn, records);
@@ -141,7 +141,7 @@ async function leave(contender: Contender, attempt: Attempt): Promise<void> {
   await attempt.outcome();
 }
 
-/** A call that gave up must not get the lock later: it would keep it for a lease, which outlasts our patience. */
+/** A call that gave up must not get the lock later: it would keep it for a lease, which outlasts the timeout `patience`. */
 async function isFree(arena: Arena, contender: Contender, key: string): Promise<void> {
   const lock = await arena.soon('the lock is free for the next', contender.acquire(key));
   await lock.release();

@@ -1,3 +1,4 @@
+/** `fireTick()` lets a test run a scheduled method on several applications, without waiting for the clock. */
 import { randomInt } from 'node:crypto';
 import type { INestApplicationContext } from '@nestjs/common';
 import { checkKnownOptions } from '../../contracts/options/known-options.js';

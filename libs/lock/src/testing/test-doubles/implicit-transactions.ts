@@ -49,7 +49,7 @@ export class ImplicitTransactions extends LockTransactions {
     super();
     this.configured = app.configured ?? new MissingTransactions();
     for (const [strategy, factory] of Object.entries(app.factories)) {
-      // A function of the application around a strategy hides these facts. The keys of that strategy's `resources` then get the default
+      // A function of the application around a strategy hides this metadata. The keys of that strategy's `resources` then get the default
       // strategy's settings, and may lose their transaction.
       const { resources = [], transactions } = metadataOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);

@@ -3,8 +3,8 @@
  * same reason, calls take **turns**: one transaction at a time, and inside it one savepoint at a time. Otherwise a rollback would undo
  * another call's writes.
  *
- * Inside a test's own transaction, all queries share one connection too, and nothing is committed. So tests of parallel calls, or of
- * `typeormLock()`, must empty their tables instead.
+ * Inside a transaction that the test begins, all queries share one connection too, and nothing is committed. So tests of parallel calls, or
+ * of `typeormLock()`, must empty their tables instead.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { FifoMutex } from '../../utils/fifo-mutex.js';

@@ -38,7 +38,7 @@ async function begin(source: SqliteSource): Promise<Begun> {
   return { commit: () => runner.commitTransaction(), rollBack: () => runner.rollbackTransaction() };
 }
 
-/** The configured transactions, except on SQLite and in a test's own transaction. */
+/** The configured transactions, except on SQLite and in a transaction that the test begins. */
 class SqliteTransactions extends LockTransactions {
   constructor(
     private readonly configured: LockTransactions,

@@ -1,4 +1,7 @@
-/** Lets a call act before its code uses the test's query runner. TypeORM's `beforeQuery` comes too late, and misses streams. */
+/**
+ * When a test sends all queries through one TypeORM query runner, a locked call must act before its code uses that runner, for example to
+ * begin its savepoint. So the runner's methods are wrapped: TypeORM's `beforeQuery` comes too late, and misses streams.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { wrapMethod } from '../../utils/wrap-method.js';
 import type { CallInTest, TestRunner } from '../../contracts/lock-transactions.js';
