@@ -13,7 +13,7 @@ import type { LockList } from '../../libs/lock/src/contracts/lock-list';
 import type { LockState, LockRequest, LockStrategy } from '../../libs/lock/src/contracts/lock-strategy';
 import { ExitCode } from '../../libs/lock/src/cli/command-line';
 import { runCommand } from '../../libs/lock/src/cli/command';
-import type { Surroundings } from '../../libs/lock/src/cli/command-io';
+import type { CommandIo } from '../../libs/lock/src/cli/command-io';
 
 const REQUEST: LockRequest = { key: 'stock:42', waitTime: 60_000, ttl: 30_000, holdAtLeast: 0 };
 const PASSWORD = 'open-sesame';
@@ -55,7 +55,7 @@ describe('the command', () => {
     return redisLock({ url })({ strategy: 'redis', get: () => undefined as never });
   }
 
-  function run(args: readonly string[], more: Partial<Surroundings> = {}): Promise<Outcome> {
+  function run(args: readonly string[], more: Partial<CommandIo> = {}): Promise<Outcome> {
     return outcomeOf([...args, '--redis', url], more);
   }
 
@@ -426,7 +426,7 @@ describe('the command', () => {
   });
 });
 
-async function outcomeOf(args: readonly string[], more: Partial<Surroundings> = {}): Promise<Outcome> {
+async function outcomeOf(args: readonly string[], more: Partial<CommandIo> = {}): Promise<Outcome> {
   let [printed, said] = ['', ''];
   const code = await runCommand(args, {
     environment: {},

@@ -3,7 +3,7 @@ import { Redis } from 'ioredis';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { ExitCode } from '../../libs/lock/src/cli/command-line';
 import { runCommand } from '../../libs/lock/src/cli/command';
-import type { Surroundings } from '../../libs/lock/src/cli/command-io';
+import type { CommandIo } from '../../libs/lock/src/cli/command-io';
 
 const HOUR = 3_600_000;
 
@@ -23,7 +23,7 @@ describe('the commands for jobs', () => {
     await server.stop();
   });
 
-  async function run(args: readonly string[], more: Partial<Surroundings> = {}) {
+  async function run(args: readonly string[], more: Partial<CommandIo> = {}) {
     const outcome = { printed: '', said: '' };
     const code = await runCommand([...args, '--timeout', '1m'], {
       environment: { REDIS_URL: server.url },

@@ -4,8 +4,8 @@ import { Redis } from 'ioredis';
 import type { ListedLock } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { ExitCode, HELP } from '../../libs/lock/src/cli/command-line';
-import { jobsText } from '../../libs/lock/src/cli/jobs-text';
-import { inspectionText, listText } from '../../libs/lock/src/cli/text';
+import { formatJobs } from '../../libs/lock/src/cli/jobs-text';
+import { formatInspection, formatLockList } from '../../libs/lock/src/cli/text';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { blocksOf, ROOT } from './page';
@@ -20,7 +20,7 @@ describe('the pages for operators', () => {
   afterEach(() => admin?.disconnect());
 
   it('shows what the command prints, as it prints it', () => {
-    const printed = inspectionText({
+    const printed = formatInspection({
       key: 'stock:42',
       held: true,
       holders: [
@@ -66,7 +66,7 @@ describe('the pages for operators', () => {
       },
       ...Array.from({ length: 23 }, () => lock('calm', 'StockService.order', 'web-1', 0, 0, 0)),
     ];
-    const printed = listText({ locks, more: 0, processes: 6 }, false);
+    const printed = formatLockList({ locks, more: 0, processes: 6 }, false);
     expect(text).toContain(printed.replace(/^/gm, '    ').trimEnd());
   });
 
@@ -83,7 +83,7 @@ describe('the pages for operators', () => {
       outcome: 'failed',
       error: { class: 'QueryFailedError', code: '23505' },
     } as const;
-    const printed = jobsText([
+    const printed = formatJobs([
       {
         ...daily,
         key: 'report',

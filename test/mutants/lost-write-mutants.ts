@@ -41,8 +41,8 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
     'lets Sequelize repeat a query after a deadlock',
     [
       'data-layers/sequelize/sequelize-layer',
-      'const asked = { ...options };',
-      'const asked = { ...options, completesTransaction: true };',
+      'const requested = { ...options };',
+      'const requested = { ...options, completesTransaction: true };',
     ],
     ['orms/sequelize-options', 'MariaDB with retry, without a lock'],
     'stores no credit that meets a deadlock during its work',

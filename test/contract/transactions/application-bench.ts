@@ -41,7 +41,7 @@ export class ApplicationBench extends TransactionBench {
     return this.app.query(sql);
   }
 
-  inOwnTransaction(work: () => Promise<unknown>): Promise<unknown> {
+  inApplicationTransaction(work: () => Promise<unknown>): Promise<unknown> {
     return this.app.transaction(() => work());
   }
 

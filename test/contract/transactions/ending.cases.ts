@@ -82,11 +82,11 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     ],
     [
       'is in the application’s transaction',
-      () => bench.inOwnTransaction(() => locked(() => note(1).then(() => bench.loseLock()))),
+      () => bench.inApplicationTransaction(() => locked(() => note(1).then(() => bench.loseLock()))),
     ],
     [
       'fails in the application’s transaction, which goes on',
-      () => bench.inOwnTransaction(() => outcome(locked(() => note(1).then(() => bench.loseLock())))),
+      () => bench.inApplicationTransaction(() => outcome(locked(() => note(1).then(() => bench.loseLock())))),
     ],
   ])('says that it was rolled back when a lost holder %s', async (_when, call) => {
     expect(await endOf(bench, call())).toEqual(ROLLED_BACK);
@@ -128,7 +128,10 @@ export function endingCases(bench: ApplicationBench, database: string): void {
   it.each<[string, (method: () => Promise<unknown>) => Promise<unknown>]>([
     ['a call', (method) => locked(method)],
     ['a nested call', (method) => locked(() => locked(method, 'inner'))],
-    ['a call in the application’s transaction', (method) => bench.inOwnTransaction(() => locked(method))],
+    [
+      'a call in the application’s transaction',
+      (method) => bench.inApplicationTransaction(() => locked(method)),
+    ],
   ])('reads nothing from outside %s after a caught duplicate key', async (_where, around) => {
     let seen: unknown;
     const end = await endOf(

@@ -7,9 +7,9 @@
  */
 import { Logger } from '@nestjs/common';
 import {
-  EVERY_LAYER,
-  ROUTED_LAYERS,
-  WATCHING_LAYERS,
+  EVERY_LAYER_CASES,
+  ROUTED_LAYER_CASES,
+  WATCHING_LAYER_CASES,
 } from '../../../libs/lock/src/testing/layer-contract/layer.cases';
 import { allSetupsOn, type Setup } from '../../programs/applications';
 import { notRun } from '../../support/not-run';
@@ -50,7 +50,7 @@ export function transactionCases(
     afterEach(() => jest.restoreAllMocks());
     afterAll(() => bench.close());
 
-    it.each(Object.entries({ ...EVERY_LAYER, ...ROUTED_LAYERS, ...WATCHING_LAYERS }))(
+    it.each(Object.entries({ ...EVERY_LAYER_CASES, ...ROUTED_LAYER_CASES, ...WATCHING_LAYER_CASES }))(
       '%s',
       async (_title, run) => {
         const reason = await run(bench);

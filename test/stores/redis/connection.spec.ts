@@ -6,7 +6,7 @@ import { stateKey } from '../../../libs/lock/src/stores/redis/lock-route';
 import { LocalClock } from '../../../libs/lock/src/stores/redis/local-clock';
 import type { ScriptName } from '../../../libs/lock/src/stores/redis/lock-route.types';
 import { Connection } from '../../../libs/lock/src/stores/redis/connection/connection';
-import { askServer } from '../../../libs/lock/src/stores/redis/connection/server-info';
+import { queryServer } from '../../../libs/lock/src/stores/redis/connection/server-info';
 
 const STATE = stateKey('lock:', 'stock:1');
 const KEYS = [STATE, `${STATE}:queue`];
@@ -26,7 +26,7 @@ describe('a connection to a server', () => {
     const socket = new Redis(port, server.host, { retryStrategy: () => null });
     socket.on('error', () => undefined);
     const owner = { ended: () => undefined, suspected: () => undefined };
-    connection = new Connection(await askServer(socket), socket, socket, new LocalClock(), owner, 0);
+    connection = new Connection(await queryServer(socket), socket, socket, new LocalClock(), owner, 0);
     return connection;
   }
 

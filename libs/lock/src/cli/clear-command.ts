@@ -17,8 +17,8 @@ import {
 import { count, duration } from '../observe/watch/model/formatting.js';
 import { type ClearCommand, ExitCode } from './command-line.js';
 import { lockTableAt, type LockTableAccess } from './lock-table-access.js';
-import type { Surroundings } from './command-io.js';
-import { inTime, UnreachableError, unusable } from './unreachable.js';
+import type { CommandIo } from './command-io.js';
+import { withStoreTimeout, UnreachableError, unusableStoreError } from './unreachable.js';
 
 /**
  * Runs `clear-typeorm`. `typeorm-rows.ts` says why it is safe to delete the rows.
@@ -26,19 +26,19 @@ import { inTime, UnreachableError, unusable } from './unreachable.js';
  * @throws {UnreachableError}
  * @throws {UsageError}
  */
-export async function clearTypeorm(command: ClearCommand, surroundings: Surroundings): Promise<ExitCode> {
+export async function clearTypeorm(command: ClearCommand, io: CommandIo): Promise<ExitCode> {
   const database = new Database(command);
   const { sql, table } = database;
   const rows = new TypeormRows(sql, table, command, (statement) => database.run(statement));
   try {
     await rows.prepare();
     const found = command.yes ? undefined : await rows.count();
-    if (found && !(await isConfirmed(found, command, surroundings))) {
-      if (command.json) surroundings.print(`${JSON.stringify({ cleared: false, found, deleted: 0 })}\n`);
+    if (found && !(await isConfirmed(found, command, io))) {
+      if (command.json) io.print(`${JSON.stringify({ cleared: false, found, deleted: 0 })}\n`);
       return ExitCode.NOT_RELEASED;
     }
     if (found !== 0) await rows.clear();
-    return report(rows, command, surroundings);
+    return report(rows, command, io);
   } catch (error) {
     const failure = await database.explain(error);
     if (rows.deleted > 0) {
@@ -50,29 +50,21 @@ export async function clearTypeorm(command: ClearCommand, surroundings: Surround
   }
 }
 
-async function isConfirmed(
-  found: number,
-  command: ClearCommand,
-  surroundings: Surroundings,
-): Promise<boolean> {
-  surroundings.say(
+async function isConfirmed(found: number, command: ClearCommand, io: CommandIo): Promise<boolean> {
+  io.say(
     `The lock table at ${command.address.hosts} has ${rowsText(found, command)}.\n` +
       'Make sure that no server uses typeormLock() for these keys any more: two strategies do not exclude each other.\n',
   );
-  if (surroundings.ask === undefined) {
-    surroundings.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
+  if (io.ask === undefined) {
+    io.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
     return false;
   }
-  const isSure = await surroundings.ask(`Delete ${count(found, 'row')}? [y/N] `);
-  if (!isSure) surroundings.say('Not deleted.\n');
+  const isSure = await io.ask(`Delete ${count(found, 'row')}? [y/N] `);
+  if (!isSure) io.say('Not deleted.\n');
   return isSure;
 }
 
-function report(
-  { deleted, left, longestHold }: TypeormRows,
-  command: ClearCommand,
-  surroundings: Surroundings,
-): ExitCode {
+function report({ deleted, left, longestHold }: TypeormRows, command: ClearCommand, io: CommandIo): ExitCode {
   const { locked, heldAtLeast, ticks } = left;
   const found = deleted + locked + heldAtLeast + ticks;
   const cleared = locked + heldAtLeast === 0;
@@ -86,9 +78,7 @@ function report(
     found === 0 &&
       `If you expected some, check ${whatToCheck(command)}--schema, and the address and name of the database (${command.address.hosts}).`,
   ].filter((line) => line !== false);
-  surroundings.print(
-    `${command.json ? JSON.stringify({ cleared, found, deleted, left }) : lines.join('\n')}\n`,
-  );
+  io.print(`${command.json ? JSON.stringify({ cleared, found, deleted, left }) : lines.join('\n')}\n`);
   return cleared ? ExitCode.DONE : ExitCode.NOT_RELEASED;
 }
 
@@ -126,10 +116,10 @@ class Database {
     const { command, driver } = this;
     // A statement on a broken connection fails by itself.
     const connection = (this.connection ??= driver.open(command.timeout, () => undefined));
-    await inTime(connection.opened, command);
+    await withStoreTimeout(connection.opened, command);
     for (let tries = 1; ; tries += 1) {
       try {
-        return await inTime(connection.run(statement), command);
+        return await withStoreTimeout(connection.run(statement), command);
       } catch (error) {
         if (tries === MAX_TRIES || failureIn(driver, error) !== 'conflict') throw error;
       }
@@ -138,7 +128,7 @@ class Database {
 
   async explain(error: unknown): Promise<UnreachableError> {
     if (error instanceof UnreachableError) return error;
-    return unusable(
+    return unusableStoreError(
       'The database',
       this.command.address.hosts,
       errorText(error),

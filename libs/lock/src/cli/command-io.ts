@@ -1,5 +1,5 @@
 /** The input, output and environment of the CLI. `main.ts` passes those of the process, and tests pass their own. */
-export interface Surroundings {
+export interface CommandIo {
   readonly environment: NodeJS.ProcessEnv;
   readonly version: string;
   /** Prints the command's result, which another program may read. */

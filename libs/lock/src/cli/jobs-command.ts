@@ -9,19 +9,19 @@ import { storedKey } from '../contracts/keys/stored-key.js';
 import { forgetJob, listJobs } from '../core/features/jobs/job-records.js';
 import { count } from '../observe/watch/model/formatting.js';
 import { ExitCode, type JobCommand } from './command-line.js';
-import { jobsText } from './jobs-text.js';
+import { formatJobs } from './jobs-text.js';
 import type { Store } from './store.js';
-import type { Surroundings } from './command-io.js';
-import { jsonOf } from './text.js';
-import { answerOf, withStore } from './with-store.js';
+import type { CommandIo } from './command-io.js';
+import { formatJson } from './text.js';
+import { awaitStoreResponse, withStore } from './with-store.js';
 
 const WHO_HAS_RECORDS =
   'A job has a record if it has @ExclusiveJob and a schedule, runs once per tick, uses redisLock() or sqlLock(), and a server has started with it.';
 
 /** Runs `jobs` or `forget-job`. */
-export function runOnJobs(command: JobCommand, surroundings: Surroundings): Promise<ExitCode> {
-  return withStore(command, surroundings, (store) => {
-    const jobs = new JobsCommand(command, surroundings, store);
+export function runJobsCommand(command: JobCommand, io: CommandIo): Promise<ExitCode> {
+  return withStore(command, io, (store) => {
+    const jobs = new JobsCommand(command, io, store);
     return command.action === 'jobs' ? jobs.show() : jobs.forget();
   });
 }
@@ -32,30 +32,29 @@ class JobsCommand {
 
   constructor(
     private readonly command: JobCommand,
-    private readonly surroundings: Surroundings,
+    private readonly io: CommandIo,
     private readonly store: Store,
   ) {}
 
   /** Without a record it doesn't exit with 0, or a monitor with a wrong address or an emptied Redis would stay quiet for ever. */
   async show(): Promise<ExitCode> {
-    const { command, surroundings } = this;
+    const { command, io } = this;
     const jobs = await this.find();
-    if (command.json) surroundings.print(jsonOf(jobs));
+    if (command.json) io.print(formatJson(jobs));
     if (jobs.length === 0) return this.notFound();
-    if (!command.json) surroundings.print(jobsText(jobs));
+    if (!command.json) io.print(formatJobs(jobs));
     return jobs.every(({ status }) => status === 'fine') ? ExitCode.DONE : ExitCode.JOB_IN_TROUBLE;
   }
 
   async forget(): Promise<ExitCode> {
-    const { command, surroundings } = this;
+    const { command, io } = this;
     const { key = '', label } = command;
     const jobs = await this.find();
     const isWanted = jobs.length > 0 && (command.yes || (await this.isConfirmed(jobs)));
     const forgotten = isWanted && (await this.ask(forgetJob(this.strategies, key, { label })));
-    if (command.json) surroundings.print(jsonOf({ forgotten, jobs }));
+    if (command.json) io.print(formatJson({ forgotten, jobs }));
     if (!forgotten) return jobs.length > 0 && !isWanted ? ExitCode.NOT_RELEASED : this.notFound();
-    if (!command.json)
-      surroundings.print(`Deleted ${count(jobs.length, 'record')} of "${printable(key)}".\n`);
+    if (!command.json) io.print(`Deleted ${count(jobs.length, 'record')} of "${printable(key)}".\n`);
     return ExitCode.DONE;
   }
 
@@ -71,14 +70,14 @@ class JobsCommand {
   }
 
   private async isConfirmed(jobs: readonly JobRecord[]): Promise<boolean> {
-    const { surroundings } = this;
-    surroundings.say(jobsText(jobs));
-    if (surroundings.ask === undefined) {
-      surroundings.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
+    const { io } = this;
+    io.say(formatJobs(jobs));
+    if (io.ask === undefined) {
+      io.say('Not deleted: there is no terminal to confirm in. Use --yes to skip the question.\n');
       return false;
     }
-    const isSure = await surroundings.ask(`Delete ${count(jobs.length, 'record')}? [y/N] `);
-    if (!isSure) surroundings.say('Not deleted.\n');
+    const isSure = await io.ask(`Delete ${count(jobs.length, 'record')}? [y/N] `);
+    if (!isSure) io.say('Not deleted.\n');
     return isSure;
   }
 
@@ -88,14 +87,14 @@ class JobsCommand {
       ...(key === undefined ? [] : [`the key "${printable(key)}"`]),
       ...(label === undefined ? [] : [`the method "${printable(label)}"`]),
     ];
-    this.surroundings.say(
+    this.io.say(
       `No job ${names.length === 0 ? '' : `with ${names.join(' and ')} `}has a record. ${WHO_HAS_RECORDS}\n` +
         `If you expected one, check ${maskSettings(this.store.settings)}.\n`,
     );
     return ExitCode.FREE;
   }
 
-  private ask<T>(answer: Promise<T>): Promise<T> {
-    return answerOf(answer, this.command, { name: this.store.name, limitation: WHO_HAS_RECORDS });
+  private ask<T>(response: Promise<T>): Promise<T> {
+    return awaitStoreResponse(response, this.command, { name: this.store.name, limitation: WHO_HAS_RECORDS });
   }
 }

@@ -1,7 +1,7 @@
 import type { JobRecord, JobRun } from '../contracts/job-record.js';
 import { errorText } from '../core/diagnostics/error-summary.js';
 import { count, duration } from '../observe/watch/model/formatting.js';
-import { textOf } from './text.js';
+import { formatLines } from './text.js';
 
 const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEXT DUE', 'TOOK'] as const;
 
@@ -9,11 +9,11 @@ const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEX
 const MAX_KEY_LENGTH = 60;
 
 /** What `jobs` prints: a sentence for each job in trouble, then a table of all. A monitor may show only the first line. */
-export function jobsText(jobs: readonly JobRecord[]): string {
+export function formatJobs(jobs: readonly JobRecord[]): string {
   const troubles = jobs.filter(({ status }) => status !== 'fine').map(troubleOf);
   const rows = [HEAD, ...jobs.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
-  return textOf([
+  return formatLines([
     ...(troubles.length > 0 ? troubles : [`${count(jobs.length, 'job')}, none in trouble.`]),
     ...rows.map((cells) => cells.map((cell, column) => cell.padEnd(widths[column] ?? 0)).join('   ')),
   ]);

@@ -4,7 +4,7 @@ import { createInterface } from 'node:readline';
 import { withoutSecrets } from '../utils/secrets.js';
 import { runCommand } from './command.js';
 import { ExitCode } from './command-line.js';
-import type { Surroundings } from './command-io.js';
+import type { CommandIo } from './command-io.js';
 
 /*
  * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an
@@ -30,7 +30,7 @@ const EXIT_TIMEOUT = 2_000;
 
 async function main(): Promise<ExitCode> {
   try {
-    return await runCommand(process.argv.slice(2), surroundings());
+    return await runCommand(process.argv.slice(2), io());
   } catch (error) {
     process.stderr.write(
       `${missingPackage(error) ?? (error instanceof Error ? withoutSecrets(error).stack : String(error))}\n`,
@@ -39,7 +39,7 @@ async function main(): Promise<ExitCode> {
   }
 }
 
-function surroundings(): Surroundings {
+function io(): CommandIo {
   // Ends `list --watch`. Other commands go on, because their exit code is a result too.
   const readerLeft = new AbortController();
   for (const output of [process.stdout, process.stderr]) {

@@ -52,8 +52,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     (lockTable === 'notices' ||
       (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
   /** Call it after a look at the notices. */
-  const orElse = async <Result>(answer: Promise<Result> | undefined, none: Result): Promise<Result> =>
-    (await answer?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
+  const orElse = async <Result>(response: Promise<Result> | undefined, none: Result): Promise<Result> =>
+    (await response?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
   const [inspect, list] = [leases.inspect.bind(leases), leases.list?.bind(leases)];
   const [forceRelease, close] = [leases.forceRelease.bind(leases), leases.close.bind(leases)];
   const { notices: ofLeases } = leases;

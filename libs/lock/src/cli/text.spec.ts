@@ -1,5 +1,5 @@
 import type { ListedLock, LockList } from '../contracts/lock-list.js';
-import { inspectionText, listText } from './text.js';
+import { formatInspection, formatLockList } from './text.js';
 
 function lock(key: string, label: string, host: string, held: number, waits: readonly number[]): ListedLock {
   const process = { host, pid: 4711, answers: true };
@@ -22,7 +22,7 @@ const HELD = lock('cart:7', 'Cart.add', 'web-1', 9, []);
 
 describe('the list in the terminal', () => {
   it('names the worst lock, the locks stuck behind it, and crowded ones', () => {
-    const text = listText(
+    const text = formatLockList(
       list(
         { ...STUCK, trouble: 'stuck' },
         {
@@ -53,9 +53,11 @@ describe('the list in the terminal', () => {
   });
 
   it('lists locks without waiters when it is told to', () => {
-    expect(listText(list(HELD), false)).toBe('Nothing is stuck.\n  and 1 more without waiters: --all\n');
-    expect(listText(list(HELD), true)).toContain('  cart:7   Cart.add on web-1   9 ms\n');
-    expect(listText(list(), true)).toBe('No lock is held.\n');
+    expect(formatLockList(list(HELD), false)).toBe(
+      'Nothing is stuck.\n  and 1 more without waiters: --all\n',
+    );
+    expect(formatLockList(list(HELD), true)).toContain('  cart:7   Cart.add on web-1   9 ms\n');
+    expect(formatLockList(list(), true)).toBe('No lock is held.\n');
   });
 
   it.each([
@@ -64,26 +66,26 @@ describe('the list in the terminal', () => {
     ['a stuck lock', list({ ...STUCK, trouble: 'stuck' })],
   ])('says once which locks it can’t see, beside %s', (_what, locks) => {
     for (const all of [false, true])
-      expect(listText(locks, all, { factory: 'redisLock()' }).match(/can't see.*typeormLock/g)).toHaveLength(
-        1,
-      );
+      expect(
+        formatLockList(locks, all, { factory: 'redisLock()' }).match(/can't see.*typeormLock/g),
+      ).toHaveLength(1);
   });
 
   it('lists a long hold without waiters, such as a hung job', () => {
     const job = lock('settle', 'Settlement.run', 'web-1', 40_000, []);
-    expect(listText(list(job, HELD), false)).toMatch(
+    expect(formatLockList(list(job, HELD), false)).toMatch(
       /settle +Settlement\.run on web-1 +40 s\n {2}and 1 more/,
     );
   });
 
   it('does not say that locks have no waiters when it does not know them', () => {
-    expect(listText({ ...list(STUCK), more: 200 }, false)).toContain('  and 200 more: --all\n');
-    expect(listText({ ...list(STUCK), more: 200 }, true)).toContain('  and 200 more\n');
+    expect(formatLockList({ ...list(STUCK), more: 200 }, false)).toContain('  and 200 more: --all\n');
+    expect(formatLockList({ ...list(STUCK), more: 200 }, true)).toContain('  and 200 more\n');
   });
 
   it('warns that leaders look stuck where no process can be asked', () => {
     const textOf = (holders: ListedLock['holders']) =>
-      listText(list({ ...STUCK, holders, trouble: 'stuck' }), false, { asksProcesses: false });
+      formatLockList(list({ ...STUCK, holders, trouble: 'stuck' }), false, { queriesProcesses: false });
     const unnamed = STUCK.holders.map((holder) => ({ ...holder, label: undefined }));
     expect(textOf(unnamed)).toContain('A leader with a follower looks stuck');
     // A notice names its holder, and no leader posts one.
@@ -92,14 +94,14 @@ describe('the list in the terminal', () => {
 
   it('names a process that does not answer, and says when none does', () => {
     const holders = [{ process: { host: 'web-1', pid: 4711, answers: false }, held: 40_000 }];
-    expect(listText(list({ ...STUCK, holders }), false)).toContain(
+    expect(formatLockList(list({ ...STUCK, holders }), false)).toContain(
       'process 4711 on web-1, which does not answer',
     );
-    expect(listText({ ...list(), processes: 0 }, false)).toMatch(/^No process answers/);
+    expect(formatLockList({ ...list(), processes: 0 }, false)).toMatch(/^No process answers/);
   });
 
   it('has no control characters, whatever the key', () => {
-    expect(listText(list({ ...STUCK, key: 'a\u001b[2J' }), false)).not.toContain('\u001b');
+    expect(formatLockList(list({ ...STUCK, key: 'a\u001b[2J' }), false)).not.toContain('\u001b');
   });
 });
 
@@ -110,7 +112,7 @@ describe('one lock in the terminal', () => {
       { name: 'process 2 on web-2', shared: true },
       { name: 'holdAtLeast of an earlier holder' },
     ];
-    expect(inspectionText({ key: 'render:acme', held: true, holders, waiters: [] }).split('\n')).toEqual([
+    expect(formatInspection({ key: 'render:acme', held: true, holders, waiters: [] }).split('\n')).toEqual([
       'render:acme is held',
       '  holders  3',
       '    1. process 1 on web-1, for 4.2 s, token 18, lease ends in 7 s, limit: 5 calls',
@@ -123,14 +125,16 @@ describe('one lock in the terminal', () => {
 
   it('lists the first waiters, in their order', () => {
     const waiters = Array.from({ length: 23 }, (_, place) => `call ${place}`);
-    const lines = inspectionText({ key: 'stock:42', held: true, holders: [], waiters }).trimEnd().split('\n');
+    const lines = formatInspection({ key: 'stock:42', held: true, holders: [], waiters })
+      .trimEnd()
+      .split('\n');
     expect(lines.slice(0, 3)).toEqual(['stock:42 is held', '  queue    23', '    1. call 0']);
     expect(lines.slice(-2)).toEqual(['    20. call 19', '    and 3 more']);
   });
 
   it('has no control characters, whatever is in Redis', () => {
     const holders = [{ name: 'x\u001b[2J\nfree' }];
-    expect(inspectionText({ key: 'stock:42', held: true, holders, waiters: [] })).toContain(
+    expect(formatInspection({ key: 'stock:42', held: true, holders, waiters: [] })).toContain(
       'holder   x?[2J?free\n',
     );
   });

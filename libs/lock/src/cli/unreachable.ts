@@ -6,8 +6,8 @@ import type { Command } from './command-line.js';
 export class UnreachableError extends Error {}
 
 /** @throws {UnreachableError} the store did not respond within `--timeout`. */
-export async function inTime<T>(
-  answer: Promise<T>,
+export async function withStoreTimeout<T>(
+  response: Promise<T>,
   { timeout, address: { hosts } }: Pick<Command, 'timeout' | 'address'>,
 ): Promise<T> {
   let timer: NodeJS.Timeout | undefined;
@@ -18,7 +18,7 @@ export async function inTime<T>(
     );
   });
   try {
-    return await Promise.race([answer, late]);
+    return await Promise.race([response, late]);
   } finally {
     clearTimeout(timer);
   }
@@ -34,7 +34,12 @@ const HINTS: readonly (readonly [RegExp, string])[] = [
 ];
 
 /** @param name - the name of the store, with which the message begins, such as `Redis` */
-export function unusable(name: string, hosts: string, reason: string, advice?: string): UnreachableError {
+export function unusableStoreError(
+  name: string,
+  hosts: string,
+  reason: string,
+  advice?: string,
+): UnreachableError {
   const hints = HINTS.filter(([sign]) => sign.test(reason)).map(([, hint]) => hint);
   if (advice !== undefined) hints.push(advice);
   return new UnreachableError(

@@ -4,20 +4,20 @@ import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-
 import { isTableError } from '../contracts/internal/table-errors.js';
 import { type Command, UsageError } from './command-line.js';
 import type { Store } from './store.js';
-import type { Surroundings } from './command-io.js';
-import { inTime, unusable } from './unreachable.js';
+import type { CommandIo } from './command-io.js';
+import { withStoreTimeout, unusableStoreError } from './unreachable.js';
 
 type Access = Pick<Command, 'address' | 'timeout'>;
 
 /** Opens the store that the command names, runs the work with it, and closes the store afterwards. */
 export async function withStore<T>(
   command: Access,
-  surroundings: Surroundings,
+  io: CommandIo,
   work: (store: Store) => Promise<T>,
 ): Promise<T> {
   // The log lines of the strategy would mix with the command's output.
   Logger.overrideLogger(false);
-  const store = await storeOf(command, surroundings);
+  const store = await storeOf(command, io);
   try {
     return await work(store);
   } finally {
@@ -29,7 +29,7 @@ export async function withStore<T>(
  * Loads only the store's own driver, because each is an optional package. No command calls `connect()`, which refuses what
  * only an application must not use: a Redis that evicts keys, or a user who may only read.
  */
-async function storeOf({ address, timeout }: Access, { environment }: Surroundings): Promise<Store> {
+async function storeOf({ address, timeout }: Access, { environment }: CommandIo): Promise<Store> {
   try {
     return address.urls[0].kind === 'redis'
       ? (await import('./redis-store.js')).redisStore(address, environment.REDIS_SENTINEL_PASSWORD)
@@ -41,13 +41,13 @@ async function storeOf({ address, timeout }: Access, { environment }: Surroundin
 }
 
 /** @throws {UnreachableError} the store could not be queried, or did not respond in time. */
-export async function answerOf<T>(
-  answer: Promise<T>,
+export async function awaitStoreResponse<T>(
+  response: Promise<T>,
   command: Access,
   { name, limitation, factory }: Pick<Store, 'name' | 'limitation'> & Partial<Pick<Store, 'factory'>>,
 ): Promise<T> {
   try {
-    return await inTime(answer, command);
+    return await withStoreTimeout(response, command);
   } catch (error) {
     if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) throw error;
     const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
@@ -59,6 +59,6 @@ export async function answerOf<T>(
       factory !== undefined && isTableError(error)
         ? `it has no usable table of sqlLock() or typeormLock(). `
         : '';
-    throw unusable(name, command.address.hosts, scope + reason, advice);
+    throw unusableStoreError(name, command.address.hosts, scope + reason, advice);
   }
 }

@@ -6,7 +6,7 @@ import { rowsOf } from './rows.js';
 import { mayRead, type SqlFamily } from './statements.js';
 
 /** PostgreSQL lets only volatile functions write, and numbers its own below 16384. MySQL doesn't enforce what a function declares. */
-const ASK_FUNCTIONS: Readonly<Record<SqlFamily, string>> = {
+const FUNCTIONS_QUERY: Readonly<Record<SqlFamily, string>> = {
   postgres: `SELECT DISTINCT proname::text AS name FROM pg_proc
     WHERE oid >= 16384 AND provolatile = 'v' AND prorettype <> 'trigger'::regtype`,
   mysql: `SELECT routine_name AS name FROM information_schema.routines
@@ -18,7 +18,7 @@ export async function askFunctions(
   family: SqlFamily,
   send: (sql: string) => Promise<unknown>,
 ): Promise<readonly string[]> {
-  return rowsOf(await send(ASK_FUNCTIONS[family])).map((row) => String(row['name']));
+  return rowsOf(await send(FUNCTIONS_QUERY[family])).map((row) => String(row['name']));
 }
 
 /**
@@ -28,11 +28,11 @@ export async function askFunctions(
 export async function askFunctionsIfAllowed(
   ...[family, send]: Parameters<typeof askFunctions>
 ): Promise<readonly string[] | undefined> {
-  const ask = async (): Promise<readonly string[] | undefined> =>
+  const query = async (): Promise<readonly string[] | undefined> =>
     family === 'postgres' && rowsOf(await send(IS_ALLOWED)).length === 0
       ? undefined
       : askFunctions(family, send);
-  return ask().catch(() => undefined);
+  return query().catch(() => undefined);
 }
 
 const IS_ALLOWED = "SELECT 1 AS allowed WHERE has_table_privilege('pg_proc', 'SELECT')";

@@ -16,11 +16,11 @@ import { unescape } from 'node:querystring';
 import type { Notice, PostedNotice } from '../contracts/trouble-notices.js';
 import { encodeRecord } from './job-table.js';
 import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
-import { BEAT_MS } from './notice-timer.js';
+import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './script.js';
 
 /** A notice that is older than this belongs to a process that has ended or is paused. */
-export const MAX_AGE_MS = 3 * BEAT_MS;
+export const MAX_AGE_MS = 3 * POST_INTERVAL_MS;
 
 /** During a backup, statements that wait for the table would fill the server, also after their connections are closed. */
 export const MAX_TABLE_WAIT_SECONDS = 1;

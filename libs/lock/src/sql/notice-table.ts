@@ -18,12 +18,12 @@ import {
   overwritingNotices,
   type NoticeRow,
 } from './notice-rows.js';
-import { BEAT_MS } from './notice-timer.js';
+import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './script.js';
 import type { PurgedDatabase } from './table-purge.js';
 
 /** How long a release waits for the holder's process. Less than the default `--timeout` of the CLI. */
-const MAX_ANSWER_MS = 2 * BEAT_MS;
+const MAX_RESPONSE_MS = 2 * POST_INTERVAL_MS;
 const POLL_INTERVAL_MS = 100;
 
 const IS_NOTICE = `${HAS_NOTICE_ID} AND fenced_by = 'notice'`;
@@ -36,8 +36,8 @@ export class NoticeTable extends NoticeRows {
   /** The releases that other processes have requested from this writer. `answer` tells them whether that holder still had its lock. */
   async requests(): Promise<readonly { token: number; answer(wasHeld: boolean): Promise<void> }[]> {
     if (this.posted.size === 0) return [];
-    const asked = await this.find(`${IS_NOTICE} AND id LIKE '${this.prefix}%' AND caller > 0`);
-    return asked.map(({ id, caller }) => ({
+    const requested = await this.find(`${IS_NOTICE} AND id LIKE '${this.prefix}%' AND caller > 0`);
+    return requested.map(({ id, caller }) => ({
       token: caller,
       answer: (wasHeld) => this.setCaller(id, wasHeld ? -caller : 0),
     }));
@@ -54,7 +54,7 @@ export class NoticeTable extends NoticeRows {
     );
     if (row === undefined) return false;
     await this.setCaller(row.id, token);
-    for (let waited = 0; waited < MAX_ANSWER_MS; waited += POLL_INTERVAL_MS) {
+    for (let waited = 0; waited < MAX_RESPONSE_MS; waited += POLL_INTERVAL_MS) {
       await sleep(POLL_INTERVAL_MS);
       const [now] = await this.find(`id = '${row.id}'`);
       if (now?.caller !== token) return now?.caller === -token;

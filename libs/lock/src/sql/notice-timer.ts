@@ -3,7 +3,7 @@ import { LockConfigurationError } from '../contracts/lock-error.js';
 import { Logger } from '../utils/logger.js';
 
 /** Milliseconds between two posts of a process. */
-export const BEAT_MS = 2_000;
+export const POST_INTERVAL_MS = 2_000;
 
 /** Read at load, so that the fake timers of a test don't run for ever. */
 const timers = { clearTimeout, setTimeout };
@@ -18,7 +18,7 @@ export class NoticeTimer {
     timers.clearTimeout(this.timer);
     if (this.isStopped) return;
     const beat = (): Promise<void> => post().catch((error: unknown) => this.fail(error));
-    this.timer = timers.setTimeout(() => void beat().then(() => this.start(post)), BEAT_MS).unref();
+    this.timer = timers.setTimeout(() => void beat().then(() => this.start(post)), POST_INTERVAL_MS).unref();
   }
 
   /** The last notices stay, because the connection may be closed already. Readers skip them after a few seconds. */

@@ -9,12 +9,12 @@ const MIN_LONG_TEXT_CHARS = 10_000;
  *
  * The text is forgotten in the next pass of the event loop, so that it doesn't stay in memory.
  */
-export function oncePerText<Answer>(read: (sql: string) => Answer): (sql: string) => Answer {
-  let last: { readonly sql: string; readonly answer: Answer } | undefined;
+export function oncePerText<Result>(read: (sql: string) => Result): (sql: string) => Result {
+  let last: { readonly sql: string; readonly result: Result } | undefined;
   return (sql) => {
     if (sql.length < MIN_LONG_TEXT_CHARS) return read(sql);
     if (last === undefined) setImmediate(() => (last = undefined));
-    if (last?.sql !== sql) last = { sql, answer: read(sql) };
-    return last.answer;
+    if (last?.sql !== sql) last = { sql, result: read(sql) };
+    return last.result;
   };
 }

@@ -2,8 +2,8 @@
  * The rows in a client's response. Depending on the client, a response is the rows themselves, an object with `rows`, or an array of the
  * rows and more.
  */
-export function rowsOf(answer: unknown): readonly Readonly<Record<string, unknown>>[] {
-  const rows: unknown = Array.isArray(answer) ? answer : (answer as { readonly rows: unknown }).rows;
+export function rowsOf(response: unknown): readonly Readonly<Record<string, unknown>>[] {
+  const rows: unknown = Array.isArray(response) ? response : (response as { readonly rows: unknown }).rows;
   const [first] = rows as readonly unknown[];
   return ((Array.isArray(first) ? first : rows) as readonly object[]).map(inSnakeCase);
 }

@@ -6,7 +6,7 @@ import { type Method } from '../../utils/wrap-method.js';
 import { familyOf, type Prepared, type Query } from './private-members.js';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient, type ParameterGate } from '../../contracts/internal/database-client.js';
-import { rowsToEnd, type Connection } from './rows.js';
+import { iterateAndDrain, type Connection } from './rows.js';
 import { copyOfValues } from '../shared/query-values.js';
 
 export const DRIZZLE: KnownClient = {
@@ -64,10 +64,10 @@ interface Session extends Record<string, unknown> {
 const NATIVE = Symbol('native methods');
 
 /** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
-export const PREPARING = ['prepareQuery', 'prepareRelationalQuery'];
+export const PREPARE_METHODS = ['prepareQuery', 'prepareRelationalQuery'];
 
 /** The methods of a statement that send it, and return a promise. */
-export const SENDING = ['execute', 'all'] as readonly string[] as readonly 'execute'[];
+export const SEND_METHODS = ['execute', 'all'] as readonly string[] as readonly 'execute'[];
 
 /** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
 const BULK_WRITES = ['bulkInsert', 'bulkUpdate'];
@@ -113,8 +113,10 @@ function callNative(session: Session, name: string, ...args: unknown[]): unknown
 function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Drizzle {
   const { session } = tx;
   const has = (name: string): boolean => typeof session[name] === 'function';
-  session[NATIVE] ??= Object.fromEntries([...PREPARING, ...BULK_WRITES].map((name) => [name, session[name]]));
-  for (const name of PREPARING.filter(has)) session[name] = routePrepare(name, tx, client, gate);
+  session[NATIVE] ??= Object.fromEntries(
+    [...PREPARE_METHODS, ...BULK_WRITES].map((name) => [name, session[name]]),
+  );
+  for (const name of PREPARE_METHODS.filter(has)) session[name] = routePrepare(name, tx, client, gate);
   for (const name of BULK_WRITES.filter(has)) {
     session[name] = function (this: Session, ...args: unknown[]) {
       return gate.query(
@@ -164,7 +166,7 @@ export function routePrepare(
     const prepared = prepareOn(tx, query.sql);
     const again = (on: Drizzle, sql: string): Prepared =>
       Object.assign(prepareOn(on, sql), { joinsNotNullableMap: prepared.joinsNotNullableMap });
-    for (const method of SENDING.filter((each) => each in prepared)) {
+    for (const method of SEND_METHODS.filter((each) => each in prepared)) {
       const native = prepared[method].bind(prepared);
       prepared[method] = (given) => {
         const values = copyOfValues(given);
@@ -180,7 +182,7 @@ export function routePrepare(
     if (prepared.iterator !== undefined) {
       prepared.iterator = async function* (values) {
         const rows = again(tx, await gate.admit(query.sql)).iterator?.(values);
-        if (rows !== undefined) yield* rowsToEnd(rows, session['client'] as Connection);
+        if (rows !== undefined) yield* iterateAndDrain(rows, session['client'] as Connection);
       };
     }
     return prepared;

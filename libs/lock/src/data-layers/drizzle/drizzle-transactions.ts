@@ -9,8 +9,8 @@ import { DrizzleLayer } from './drizzle-layer.js';
 import {
   entityKindOf,
   isPool,
-  missingOf,
-  poolMissing,
+  missingDrizzleMembers,
+  missingPoolError,
   replicasOf,
   rootOf,
   type Database,
@@ -48,11 +48,13 @@ const KIND: ClientKind<Database, Database> = {
   name: 'Drizzle',
   user: 'drizzleTransactions()',
   rootOf,
-  missingOf,
+  missingOf: missingDrizzleMembers,
   refusalOf(root) {
     if (entityKindOf(Reflect.get(root, 'dialect'))?.startsWith('SQLite'))
       return unsupportedDatabase(KIND.user, 'the dialect "sqlite"');
-    return missingOf(root).length > 0 || isPool(root.session.client) ? undefined : poolMissing();
+    return missingDrizzleMembers(root).length > 0 || isPool(root.session.client)
+      ? undefined
+      : missingPoolError();
   },
   layerOf: (root, client) => new DrizzleLayer(root, replicasOf(client)),
 };

@@ -12,7 +12,7 @@ export interface Connection {
  * - The application leaves its loop early, and the connection stays paused. So the remaining rows are read and dropped.
  * - The connection ends, and `mysql2` doesn't tell the stream. So the reader gets the error of the connection.
  */
-export async function* rowsToEnd(
+export async function* iterateAndDrain(
   source: AsyncIterable<unknown>,
   connection: Connection,
 ): AsyncIterable<unknown> {

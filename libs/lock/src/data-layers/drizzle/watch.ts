@@ -17,7 +17,7 @@ import { WatchedTransaction } from '../../transactions/layers/observed-transacti
 import { levelAround } from '../../transactions/state/transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
-import { DRIZZLE, PREPARING, SENDING } from './client.js';
+import { DRIZZLE, PREPARE_METHODS, SEND_METHODS } from './client.js';
 import {
   familyOf,
   isPool,
@@ -99,8 +99,8 @@ export function guardDrizzle(client: object): object | undefined {
   const sample = session.prepareQuery({ sql: '', params: [] });
   const family = familyOf(root);
   roots.set(session.dialect, root);
-  if (isFirstPatch(ofSessions, 'origins')) noteOrigins(ofSessions);
-  for (const method of SENDING) {
+  if (isFirstPatch(ofSessions, 'origins')) recordOrigins(ofSessions);
+  for (const method of SEND_METHODS) {
     guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
       // A query through the pool could wait for the connection of the statement's own transaction.
@@ -117,8 +117,8 @@ export function guardDrizzle(client: object): object | undefined {
   return session;
 }
 
-function noteOrigins(ofSessions: object): void {
-  for (const name of PREPARING)
+function recordOrigins(ofSessions: object): void {
+  for (const name of PREPARE_METHODS)
     wrapMethod(ofSessions, name, (prepare, args, self: Session) =>
       Object.assign(prepare(...args) as Statement, { [ORIGIN]: self }),
     );

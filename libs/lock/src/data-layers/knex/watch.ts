@@ -76,12 +76,12 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
     if (typeof args[0] === 'function')
       return transactions.run(begin, args, (tx: Knex) => trackKnex(tx, isolation));
     return (begin(...args) as Promise<Knex>).then((tx) => {
-      const own = transactions.note(tx, trackKnex(tx, isolation));
+      const own = transactions.register(tx, trackKnex(tx, isolation));
       begunByHand.set(tx, own);
       own.endWith(tx.executionPromise).catch(() => undefined);
       wrapMethod(tx, 'commit', (commit, values) => {
-        const ending = (commit(...values) as Promise<unknown>).then((answer) =>
-          own.deferredError ? Promise.reject(own.deferredError) : answer,
+        const ending = (commit(...values) as Promise<unknown>).then((response) =>
+          own.deferredError ? Promise.reject(own.deferredError) : response,
         );
         // It never rejects in Knex, so callers may not await it.
         ending.catch(() => undefined);

@@ -78,7 +78,7 @@ export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
 }
 
 /** Callbacks that intercept everything that one transaction sends. */
-export interface Tap {
+export interface QueryInterceptor {
   readonly purpose: 'watch' | 'gate';
   query(send: (query: object) => Promise<unknown>, query: Query, by: Executor, more: unknown[]): unknown;
   /** Gives the text of a stream. */
@@ -90,36 +90,39 @@ export interface Tap {
 }
 
 /** Makes one transaction, and each copy that it makes, send its statements through the interceptor. */
-export function tapKysely(tx: Kysely, tap: Tap): Kysely {
-  tapExecutor(tx.getExecutor(), tap);
-  for (const name of COPIES) wrapMethod(tx, name, (copy, args) => tapKysely(copy(...args) as Kysely, tap));
+export function interceptKysely(tx: Kysely, interceptor: QueryInterceptor): Kysely {
+  interceptExecutor(tx.getExecutor(), interceptor);
+  for (const name of COPIES)
+    wrapMethod(tx, name, (copy, args) => interceptKysely(copy(...args) as Kysely, interceptor));
   for (const [name, words] of Object.entries(COMMANDS)) {
     wrapMethod(tx, name, (command, [savepoint]: [string?]) => {
       const send = (): Promise<never> => (command(savepoint) as { execute(): Promise<never> }).execute();
-      return { execute: () => tap.command(savepoint === undefined ? words : `${words} ${savepoint}`, send) };
+      return {
+        execute: () => interceptor.command(savepoint === undefined ? words : `${words} ${savepoint}`, send),
+      };
     });
   }
-  wrapMethod(tx, 'startTransaction', (start) => (tap.beforeBegin?.(), start()));
+  wrapMethod(tx, 'startTransaction', (start) => (interceptor.beforeBegin?.(), start()));
   return tx;
 }
 
-function tapExecutor(executor: Executor, tap: Tap): Executor {
+function interceptExecutor(executor: Executor, interceptor: QueryInterceptor): Executor {
   // A copy of a transaction may keep its executor.
-  if (!isFirstPatch(executor, tap.purpose)) return executor;
+  if (!isFirstPatch(executor, interceptor.purpose)) return executor;
   wrapMethod(executor, 'executeQuery', (send, [query, ...more]: [Query]) =>
-    tap.query((given) => send(given, ...more) as Promise<unknown>, query, executor, more),
+    interceptor.query((given) => send(given, ...more) as Promise<unknown>, query, executor, more),
   );
   wrapMethod(executor, 'stream', async function* (stream, [query, ...more]: [Query]) {
-    yield* stream(withText(query, await tap.admit(query.sql)), ...more) as AsyncIterable<unknown>;
+    yield* stream(withText(query, await interceptor.admit(query.sql)), ...more) as AsyncIterable<unknown>;
   });
   for (const name of EXECUTOR_COPIES)
-    wrapMethod(executor, name, (copy, args) => tapExecutor(copy(...args) as Executor, tap));
+    wrapMethod(executor, name, (copy, args) => interceptExecutor(copy(...args) as Executor, interceptor));
   return executor;
 }
 
 export function routeKysely(tx: Kysely, client: Kysely, gate: ClientGate<Kysely>): Kysely {
   const routed = (next?: Kysely): unknown => next && routeKysely(next, client, gate.ofNewHandle());
-  return tapKysely(tx, {
+  return interceptKysely(tx, {
     purpose: 'gate',
     query(send, query, { plugins }, more) {
       const outside = (readOnly = client): Promise<unknown> =>

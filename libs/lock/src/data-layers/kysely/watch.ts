@@ -16,7 +16,15 @@ import { wrapMethod } from '../../utils/wrap-method.js';
 import { begunByHand } from '../../transactions/layers/observed-orm.js';
 import { sendWatched, WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
-import { familyOf, KYSELY, rawQueryOf, tapKysely, type Executor, type Kysely, type Tap } from './client.js';
+import {
+  familyOf,
+  KYSELY,
+  rawQueryOf,
+  interceptKysely,
+  type Executor,
+  type Kysely,
+  type QueryInterceptor,
+} from './client.js';
 
 /** An executor's transaction travels with the query, because that of a manual one passes it on to another executor. */
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
@@ -58,14 +66,14 @@ export function trackKysely(tx: object, isolation?: unknown, showsReads = false)
   const family = familyOf((tx as Kysely).getExecutor());
   const ask = (sql: string): Promise<unknown> => KYSELY.query(tx as never, sql);
   const own = new WatchedTransaction({ family, isolation, ask, showsReads });
-  const tap: Tap = {
+  const tap: QueryInterceptor = {
     purpose: 'watch',
     query: (send, query) => send({ ...query, [OWN]: own }),
     admit: (sql) => (own.noteRead(sql), sql),
     command: (statement, send) =>
-      sendWatched({ statement, family, own }, send).then((next) => next && tapKysely(next, tap)),
+      sendWatched({ statement, family, own }, send).then((next) => next && interceptKysely(next, tap)),
   };
-  tapKysely(tx as Kysely, tap);
+  interceptKysely(tx as Kysely, tap);
   return own;
 }
 

@@ -25,53 +25,53 @@ import {
   WrappedEntity,
 } from '@mikro-orm/core';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
-import { noteCheck } from './entities/checked-versions.js';
+import { recordVersionCheck } from './entities/checked-versions.js';
 import { trackCommit } from './entities/flushes.js';
-import { noteJoins } from './entities/refresh/joins.js';
+import { recordJoins } from './entities/refresh/joins.js';
 import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
 import {
   keepFilters,
-  noteCollectionLoad,
-  notePopulate,
-  noteRefresh,
-  noteSchema,
-  noteTargetLoad,
+  recordCollectionLoad,
+  recordPopulate,
+  recordRefresh,
+  recordSchema,
+  recordTargetLoad,
 } from './entities/refresh/loads.js';
 
 export function watchLoads(em: EntityManager): void {
   /** `find()`, `findOne()` and `populate()`, with every strategy. */
   listen(EntityLoader.prototype, POPULATE_FIELD, (_loader, _name, entities, hint, options) =>
-    notePopulate(entities, hint, options),
+    recordPopulate(entities, hint, options),
   );
   /** The result of each of those, also without a relation to populate. */
   listen(EntityLoader.prototype, 'populate', (_loader, _name, entities, _hints, options) =>
-    noteSchema(entities, options),
+    recordSchema(entities, options),
   );
   /** With the dataloader, it passes the loader by. */
-  listen(Collection.prototype, 'init', noteCollectionLoad);
+  listen(Collection.prototype, 'init', recordCollectionLoad);
   /** With `store: true`, it fills the collection. */
   listen(Collection.prototype, 'matching', (collection, options: { readonly store?: boolean } | undefined) =>
-    options?.store === true ? noteCollectionLoad(collection, options as never) : undefined,
+    options?.store === true ? recordCollectionLoad(collection, options as never) : undefined,
   );
   /** It loads other objects, and copies from them. */
-  listen(EntityManager.prototype, 'refresh', (_em, entity, options) => noteRefresh(entity, options));
+  listen(EntityManager.prototype, 'refresh', (_em, entity, options) => recordRefresh(entity, options));
   /** These two load the target of a relation, and leave no trace of their `fields` in an entity that was loaded before. */
   listen(Reference.prototype, 'load', (reference: Reference<object>, options) =>
-    noteTargetLoad(reference.unwrap(), options),
+    recordTargetLoad(reference.unwrap(), options),
   );
   listen(WrappedEntity.prototype, 'init', (wrapped: WrappedEntity<object>, options) =>
-    noteTargetLoad(wrapped.toReference().unwrap(), options),
+    recordTargetLoad(wrapped.toReference().unwrap(), options),
   );
   /** Earlier loads had the filters as they are before these two. */
   for (const name of ['addFilter', 'setFilterParams']) listen(EntityManager.prototype, name, keepFilters);
   /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */
   const builder = sampleBuilder(em);
-  if (builder) listen(Object.getPrototypeOf(builder) as object, 'getResultList', noteJoins);
+  if (builder) listen(Object.getPrototypeOf(builder) as object, 'getResultList', recordJoins);
 }
 
 export function watchUnitsOfWork(): void {
   /** `em.lock()` and `findOne()` check a `lockVersion` here, without an event. */
-  listen(UnitOfWork.prototype, 'lock', (_unit, entity, options) => noteCheck(entity, options));
+  listen(UnitOfWork.prototype, 'lock', (_unit, entity, options) => recordVersionCheck(entity, options));
   /** A call waits for a running flush, and no event tells that a flush has failed. */
   surround(UnitOfWork.prototype, 'commit', trackCommit);
 }

@@ -1,7 +1,7 @@
 /** Makes the transactions of MikroORM 6 pass the gate. MikroORM 6 uses manual transactions of Knex, and awaits their `executionPromise`. */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
-import { nativesOf, routeKnex, type Knex } from '../knex/client.js';
+import { nativeMethodsOf, routeKnex, type Knex } from '../knex/client.js';
 import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/open-savepoint.js';
 
 export interface KnexTx extends Knex {
@@ -32,12 +32,12 @@ export function routeKnexTx(
   const { query } = tx.client;
   // Knex's `rollback()` doesn't reject, so only its statement shows a timeout.
   const sendRollback: typeof query = (...args) => {
-    const send = (): Promise<unknown> => nativesOf(tx).query(...args);
+    const send = (): Promise<unknown> => nativeMethodsOf(tx).query(...args);
     return (gate as ClientGate<Knex>).rollBackOrDiscard?.(send) ?? send();
   };
   const end = (word: string, native: () => Promise<unknown>): Promise<unknown> => {
     const send = (): Promise<unknown> => {
-      tx.client.query = word === 'commit' ? nativesOf(tx).query : sendRollback;
+      tx.client.query = word === 'commit' ? nativeMethodsOf(tx).query : sendRollback;
       const ending = native();
       tx.client.query = query;
       return ending;
@@ -67,7 +67,7 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
 }
 
 async function nest(on: Knex, callback: (inner: Knex) => Promise<unknown>): Promise<unknown> {
-  const inner = (await nativesOf(on).transaction()) as KnexTx;
+  const inner = (await nativeMethodsOf(on).transaction()) as KnexTx;
   return endAfter(() => callback(inner), endsOf(inner));
 }
 

@@ -6,7 +6,7 @@
  */
 import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
 import type { Level } from '../../transactions/state/level.js';
-import { QueryRuns, type Run } from './query-runs.js';
+import { QueryRuns, type QueryRun } from './query-runs.js';
 import type { Handle, LazyQuery, Request } from './private-members.js';
 
 interface Repeat extends Handle {
@@ -38,10 +38,10 @@ export class BatchedQueries {
   }
 
   /** Records the level in which a request runs, and returns `result`. */
-  noteAnswer(handle: Handle | undefined, answer: Promise<unknown>): Promise<unknown> {
+  recordResult(handle: Handle | undefined, result: Promise<unknown>): Promise<unknown> {
     const level = levelIn(handle);
-    if (level !== undefined) this.levels.set(answer, level);
-    return answer;
+    if (level !== undefined) this.levels.set(result, level);
+    return result;
   }
 
   async send(queries: readonly LazyQuery[], savepoint: Handle): Promise<unknown[]> {
@@ -55,22 +55,22 @@ export class BatchedQueries {
   }
 
   /** If the query was awaited before, Prisma returns its result without a request. */
-  private async firstRun(query: LazyQuery, savepoint: Handle): Promise<Run> {
+  private async firstRun(query: LazyQuery, savepoint: Handle): Promise<QueryRun> {
     this.unused.add(savepoint);
-    const answer = Promise.resolve(sendIn(savepoint, query));
-    await Promise.allSettled([answer]);
+    const result = Promise.resolve(sendIn(savepoint, query));
+    await Promise.allSettled([result]);
     const wasAwaited = this.unused.has(savepoint);
-    return { answer, level: wasAwaited ? this.levels.get(answer) : handleRegistry.get(savepoint)?.savepoint };
+    return { result, level: wasAwaited ? this.levels.get(result) : handleRegistry.get(savepoint)?.savepoint };
   }
 
   /** Makes later `await`s of the query follow the rules, too. */
-  private adopt(query: LazyQuery, first: Run): QueryRuns {
+  private adopt(query: LazyQuery, first: QueryRun): QueryRuns {
     const runs = new QueryRuns(first);
     // Without that method it is an application's wrapper, whose repeat would await itself.
     if (query.requestTransaction === undefined) return runs;
-    const runAlone = (): Run => {
+    const runAlone = (): QueryRun => {
       const handle = this.joined();
-      return { level: levelIn(handle), answer: Promise.resolve(repeat(query, handle, true)) };
+      return { level: levelIn(handle), result: Promise.resolve(repeat(query, handle, true)) };
     };
     for (const name of ['then', 'catch', 'finally'] as 'then'[])
       Reflect.set(query, name, (...listeners: []) => runs.awaited(runAlone)[name](...listeners));
@@ -94,6 +94,6 @@ function isRepeat(handle: Handle): handle is Repeat {
 
 /** The level of the running code in a transaction with locks. */
 function levelIn(handle: Handle | undefined): Level | undefined {
-  const carried = handle && handleRegistry.get(handle);
-  return carried?.transaction.hasLocks === true ? levelOf(carried) : undefined;
+  const target = handle && handleRegistry.get(handle);
+  return target?.transaction.hasLocks === true ? levelOf(target) : undefined;
 }

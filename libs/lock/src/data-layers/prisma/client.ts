@@ -5,7 +5,7 @@ import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
 import type { KnownClient, ParameterGate, Undoable } from '../../contracts/internal/database-client.js';
 import { guardRollbacks } from './rollback.js';
-import { QueryRuns, type Run } from './query-runs.js';
+import { QueryRuns, type QueryRun } from './query-runs.js';
 
 export const PRISMA: KnownClient = {
   name: 'Prisma',
@@ -56,9 +56,9 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
       hasSentOwn = true;
       return Promise.resolve(query);
     };
-    const run = (): Run => ({
+    const run = (): QueryRun => ({
       level: gate.level,
-      answer: gate.query(statement, send, (readOnly = client) => Promise.resolve(operation(readOnly))),
+      result: gate.query(statement, send, (readOnly = client) => Promise.resolve(operation(readOnly))),
     });
     const wrapped = wrapMethods(own, (name, args) =>
       name === 'then' || name === 'catch' || name === 'finally'

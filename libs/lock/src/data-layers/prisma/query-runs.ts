@@ -15,8 +15,8 @@
  */
 import type { Undoable } from '../../contracts/internal/database-client.js';
 
-export interface Run {
-  readonly answer: Promise<unknown>;
+export interface QueryRun {
+  readonly result: Promise<unknown>;
   /** The transaction or savepoint in which it has run. Undefined if the library knows of none. */
   readonly level: Undoable | undefined;
 }
@@ -26,25 +26,25 @@ export class QueryRuns {
   /** The savepoint of the newest batch that the last run has served. */
   private batch: Undoable | undefined;
 
-  private failed: Run | undefined;
+  private failed: QueryRun | undefined;
 
-  constructor(private last?: Run) {}
+  constructor(private last?: QueryRun) {}
 
-  awaited(run: () => Run): Promise<unknown> {
+  awaited(run: () => QueryRun): Promise<unknown> {
     const mayRepeat = this.batch !== undefined && this.last !== this.failed;
     if (this.last === undefined || (mayRepeat && this.last.level?.isUndone === true)) {
       this.last = run();
       this.batch = undefined;
     }
-    return this.last.answer;
+    return this.last.result;
   }
 
   inBatch(batch: Undoable, send: () => PromiseLike<unknown>): Promise<unknown> {
     if (this.last === undefined || this.last.level?.isUndone === true || this.batch?.isUndone === false)
-      this.last = { answer: Promise.resolve(send()), level: batch };
+      this.last = { result: Promise.resolve(send()), level: batch };
     const { last } = this;
     this.batch = batch;
-    last.answer.catch(() => (this.failed = last));
-    return last.answer;
+    last.result.catch(() => (this.failed = last));
+    return last.result;
   }
 }

@@ -47,15 +47,15 @@ function baseClassOf(factory: Factory): Factory {
 function guard(tx: AdapterTransaction): AdapterTransaction {
   const { executeRaw } = tx;
   // The end of the session is the rollback. After an error, Prisma 6 would never release the connection, and its pool would shrink.
-  const endIfUnanswered = (error: unknown): number => {
+  const endIfNoResponse = (error: unknown): number => {
     if ((error as Error | undefined)?.message !== READ_TIMEOUT || tx.client?.end === undefined) throw error;
     void tx.client.end();
     return 0;
   };
   tx.executeRaw = (query) => {
-    const answer = executeRaw.call(tx, query);
+    const response = executeRaw.call(tx, query);
     // After a dropped ROLLBACK TO SAVEPOINT, the COMMIT would store the failed nested transaction.
-    return query.sql.startsWith('ROLLBACK') ? answer.catch(endIfUnanswered) : answer;
+    return query.sql.startsWith('ROLLBACK') ? response.catch(endIfNoResponse) : response;
   };
   return tx;
 }

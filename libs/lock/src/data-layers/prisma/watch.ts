@@ -54,7 +54,7 @@ export function guardPrisma(client: object): object {
       statement: statementOf(request),
       family: familyOf(self),
       own: handle && byHandle.get(handle),
-      ask: (sql) => askIn(self, handle, sql),
+      ask: (sql) => queryIn(self, handle, sql),
       isOf: (other) => other === self,
     };
   });
@@ -65,7 +65,7 @@ export function statementOf(request: Request): Statement {
   return request.model === undefined ? rawQueryOf(request).sql : effectsOf(request.model, request.action);
 }
 
-export async function askIn(root: Client, handle: Handle | undefined, sql: string): Promise<unknown> {
+export async function queryIn(root: Client, handle: Handle | undefined, sql: string): Promise<unknown> {
   const query = root.$queryRawUnsafe(sql);
   return handle === undefined ? runAt(undefined, () => query.then()) : sendIn(handle, query);
 }
@@ -85,7 +85,7 @@ function watchTransactions(root: Client, transactions: ClientTransactions): void
         const own = new WatchedTransaction({
           family: familyOf(root),
           isolation,
-          ask: (sql) => askIn(root, handle, sql),
+          ask: (sql) => queryIn(root, handle, sql),
         });
         byHandle.set(handle, own);
         return own;

@@ -40,14 +40,14 @@ export interface InjectedClient<Tx = unknown> {
 }
 
 /** The clients by the names of their data sources. The default one has no name. */
-export type ClientPlaces = ReadonlyMap<string | undefined, InjectedClient>;
+export type ClientsByName = ReadonlyMap<string | undefined, InjectedClient>;
 
 /** @throws {LockConfigurationError} a token, field or name can't work. */
-export function placesOf(
+export function clientsByNameOf(
   user: string,
   token: InjectionToken,
   { field, onBegin, dataSources = {} }: Omit<InjectedClientOptions, 'waitTime'>,
-): ClientPlaces {
+): ClientsByName {
   const places = new Map<string | undefined, InjectedClient>([
     [undefined, checked(user, { token, field, onBegin })],
   ]);

@@ -36,13 +36,13 @@ export class ClientTransactions implements OrmContext {
       if (Object(tx) !== tx) return work(tx, ...others);
       // An application's wrapper may run the callback again after a conflict.
       void own?.end(false);
-      const begun = (own = this.note(tx as object, track(tx)));
+      const begun = (own = this.register(tx as object, track(tx)));
       const result = this.watcher.enter(begun, () => work(tx, ...others));
       // A driver of SQLite may commit at once.
       const isAwaited = isPromise(result) || (begun.family !== undefined && isThenable(result));
       return isAwaited
-        ? Promise.resolve(result).then((answer) =>
-            begun.isOpen ? begun.beforeCommit().then(() => answer) : answer,
+        ? Promise.resolve(result).then((response) =>
+            begun.isOpen ? begun.beforeCommit().then(() => response) : response,
           )
         : result;
     };
@@ -71,7 +71,7 @@ export class ClientTransactions implements OrmContext {
   }
 
   /** A locked method finds this `tx` among its arguments. */
-  note(tx: object, own: WatchedTransaction): WatchedTransaction {
+  register(tx: object, own: WatchedTransaction): WatchedTransaction {
     this.byTx.set(tx, own);
     return own;
   }

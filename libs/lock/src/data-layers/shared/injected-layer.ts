@@ -113,12 +113,12 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
 
 /** Sends a query in the next microtask. The result still is that query, so a `.where()` that follows at once takes effect. */
 function started<Query extends PromiseLike<unknown>>(query: Query): Query {
-  const answer = Promise.resolve(query);
+  const response = Promise.resolve(query);
   return Object.create(query, {
-    then: { value: answer.then.bind(answer) },
-    catch: { value: answer.catch.bind(answer) },
-    finally: { value: answer.finally.bind(answer) },
-    execute: { value: () => answer },
+    then: { value: response.then.bind(response) },
+    catch: { value: response.catch.bind(response) },
+    finally: { value: response.finally.bind(response) },
+    execute: { value: () => response },
   }) as Query;
 }
 

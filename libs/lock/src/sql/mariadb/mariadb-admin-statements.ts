@@ -11,7 +11,7 @@ import type { AdminStatements } from '../admin-statements.js';
 const WAITING = '%distributed_lock%FOR UPDATE%';
 
 /** The statements that inspect or end the locks and sessions of other connections on MariaDB. */
-export class MariadbOversight implements AdminStatements {
+export class MariadbAdminStatements implements AdminStatements {
   constructor(private readonly table: LockTable) {}
 
   inspect({ id }: LockIdentity): string {

@@ -121,9 +121,9 @@ function wordsOf(sql: string, { start, end }: Select): ReadonlySet<string> {
     .split(/[^\p{L}\p{N}_$]+/u)
     .filter((word) => Number.isNaN(Number(word)));
   const names = [...quotedPartsOf(from, 'mysql')].flatMap(([open, close]) => {
-    const mark = from.charAt(open);
-    return mark === '`' || mark === '"'
-      ? [from.slice(open + 1, close - 1).replaceAll(mark + mark, mark)]
+    const delimiter = from.charAt(open);
+    return delimiter === '`' || delimiter === '"'
+      ? [from.slice(open + 1, close - 1).replaceAll(delimiter + delimiter, delimiter)]
       : [];
   });
   return new Set([...words, ...names].filter((word) => word !== '' && word.length <= MAX_ALIAS_LENGTH));

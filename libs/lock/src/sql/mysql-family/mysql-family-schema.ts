@@ -2,7 +2,7 @@
 import { LOCK_COLUMNS, type LockTable } from '../lock-table.js';
 import { literal, quote } from './mysql-family.js';
 
-export const LATER_VERSION =
+export const LATER_VERSION_MESSAGE =
   'The table distributed_lock has a later version. Use a newer nestjs-distributed-lock.';
 
 export function createLockTable({ path }: LockTable): string {
@@ -37,7 +37,7 @@ export function accountOf(user: string): string {
 }
 
 /** A literal for people to review, unless the server's mode decides what its backslashes mean. */
-export function readable(text: string): string {
+export function readableLiteral(text: string): string {
   return text.includes('\\') ? literal(text) : `'${text.replaceAll("'", "''")}'`;
 }
 
@@ -52,5 +52,5 @@ function fromColumns(table: LockTable): string {
 }
 
 export function schemaOf({ schema }: LockTable): string {
-  return schema === undefined ? 'DATABASE()' : readable(schema);
+  return schema === undefined ? 'DATABASE()' : readableLiteral(schema);
 }

@@ -4,19 +4,19 @@
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
-import { readable } from '../mysql-family/mysql-family-schema.js';
+import { readableLiteral } from '../mysql-family/mysql-family-schema.js';
 import {
-  answerOf,
+  grantResultOf,
   BEFORE_END,
   BEGIN,
   drawToken,
   holderLock,
   limitSilence,
-  PLAINLY,
+  NO_CHAIN_NO_RELEASE,
   tryOwnRow,
 } from './mysql-routines.js';
-import { BE_PATIENT, QUERY, RESTORE } from './mysql-fence-procedure.js';
-import { WAITS } from './mysql.js';
+import { SET_WAIT_TIMEOUT, QUERY, RESTORE_SESSION } from './mysql-fence-procedure.js';
+import { WAITING_COMMENT } from './mysql.js';
 
 const TOO_MANY_PREPARED = 1461;
 
@@ -39,7 +39,7 @@ const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       DECLARE was_open INT DEFAULT TRUE;
       IF way = 'commit and try' THEN
         ${BEFORE_END};
-        COMMIT ${PLAINLY};
+        COMMIT ${NO_CHAIN_NO_RELEASE};
         SELECT was_open AS was_open;
       END IF;
       IF way <> 'again' THEN
@@ -54,14 +54,14 @@ const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
  */
 function waitForOwnRow(table: LockTable): string {
   const read = `SELECT IF(caller = new_caller, 0, held_until) INTO held FROM ${table.path} WHERE id = lock_id`;
-  const from = readable(`, 0, held_until) INTO @distributed_lock_held FROM ${table.path} WHERE id = `);
+  const from = readableLiteral(`, 0, held_until) INTO @distributed_lock_held FROM ${table.path} WHERE id = `);
   return `${tryOwnRow(table, read)};
       IF held IS NULL AND patience > 0 THEN
-        ${BE_PATIENT}, @distributed_lock_held = NULL,
-          @${QUERY} = CONCAT('SELECT IF(caller = ', new_caller, ${from}, QUOTE(lock_id), ' FOR UPDATE ${WAITS}');
+        ${SET_WAIT_TIMEOUT}, @distributed_lock_held = NULL,
+          @${QUERY} = CONCAT('SELECT IF(caller = ', new_caller, ${from}, QUOTE(lock_id), ' FOR UPDATE ${WAITING_COMMENT}');
         ${EXECUTE};
         SET held = @distributed_lock_held;
-        ${RESTORE};
+        ${RESTORE_SESSION};
       END IF;
       SET taken = IF(held > ${NOW}, ${NOW} - held, held IS NOT NULL)`;
 }
@@ -99,6 +99,6 @@ export function acquireV5Procedure(table: LockTable): string {
           SET @${QUERY} = NULL;
         END IF;
       END IF;
-      ${answerOf('taken')};
+      ${grantResultOf('taken')};
     END`;
 }

@@ -3,7 +3,7 @@ import { hasCode } from '../failures.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
 import { tagLock } from '../mysql-family/mysql-family.js';
 import { schemaOf } from '../mysql-family/mysql-family-schema.js';
-import { WAITS } from './mysql.js';
+import { WAITING_COMMENT } from './mysql.js';
 import { holderLock } from './mysql-routines.js';
 import { hasRows, inOrder, type Script, valueOf } from '../script.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
@@ -13,7 +13,7 @@ import type { AdminStatements } from '../admin-statements.js';
  * The statements that inspect or end the locks and sessions of other connections on MySQL. Each KILL has an expression, which the server
  * evaluates, because ProxySQL would take a plain number for the id of one of its own clients.
  */
-export class MysqlOversight implements AdminStatements {
+export class MysqlAdminStatements implements AdminStatements {
   constructor(private readonly table: LockTable) {}
 
   inspect({ id }: LockIdentity): Script {
@@ -73,7 +73,7 @@ export class MysqlOversight implements AdminStatements {
 }
 
 /** The pattern of a waiting statement. With a wildcard inside, it doesn't match the statements that look for it. */
-const WAITING = `%${WAITS.replace(' ', '_')}%`;
+const WAITING = `%${WAITING_COMMENT.replace(' ', '_')}%`;
 
 function cancelIf(tag: string, condition: string): Script {
   const waiter = `COALESCE(IS_USED_LOCK(${tagLock(tag)}), 0)`;

@@ -5,21 +5,21 @@
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
-import { answerOf, BEGIN, limitSilence } from './mysql-routines.js';
-import { LOCK_NOWAIT, WAITS } from './mysql.js';
+import { grantResultOf, BEGIN, limitSilence } from './mysql-routines.js';
+import { LOCK_NOWAIT, WAITING_COMMENT } from './mysql.js';
 
 /** The name of the prepared statement, and of the variable with its text. */
 export const QUERY = 'distributed_lock_query';
 
 /** Replaces the session's lock wait timeout by the procedure's parameter `patience`, in seconds. */
-export const BE_PATIENT =
+export const SET_WAIT_TIMEOUT =
   'SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = patience';
 
-export const RESTORE = `SET SESSION innodb_lock_wait_timeout = CAST(COALESCE(@distributed_lock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED),
+export const RESTORE_SESSION = `SET SESSION innodb_lock_wait_timeout = CAST(COALESCE(@distributed_lock_wait, @@innodb_lock_wait_timeout) AS UNSIGNED),
           @distributed_lock_wait = NULL, @distributed_lock_held = NULL, @${QUERY} = NULL`;
 
 /** Restores the session after a failed CALL. The client must send this, because no handler in a procedure catches a `KILL QUERY`. */
-export const CLEAN_UP: readonly string[] = [RESTORE, `DEALLOCATE PREPARE ${QUERY}`];
+export const CLEAN_UP: readonly string[] = [RESTORE_SESSION, `DEALLOCATE PREPARE ${QUERY}`];
 
 /**
  * Writes a fence unless its row is locked, and then returns the same row as `SqlDatabase.fence`. With `silence` it first begins the
@@ -45,16 +45,16 @@ export function fenceProcedure(table: LockTable): string {
         DECLARE EXIT HANDLER FOR ${LOCK_NOWAIT} BEGIN END;
         ${read};
         IF highest IS NULL THEN
-          ${BE_PATIENT};
+          ${SET_WAIT_TIMEOUT};
           INSERT INTO ${path} (id, name, token, fenced_by, taken_at) VALUES (lock_id, lock_name, new_token, 'lease', ${NOW})
-            ON DUPLICATE KEY UPDATE ${WAITS} token = GREATEST(token, new_token), taken_at = ${NOW};
-          ${RESTORE};
+            ON DUPLICATE KEY UPDATE ${WAITING_COMMENT} token = GREATEST(token, new_token), taken_at = ${NOW};
+          ${RESTORE_SESSION};
           ${read};
         ELSE
           UPDATE ${path} SET token = highest, taken_at = ${NOW} WHERE id = lock_id;
         END IF;
         SELECT highest AS seen, origin AS source, ${NOW} AS clock;
       END;
-      IF silence IS NOT NULL THEN ${answerOf('0')}; END IF;
+      IF silence IS NOT NULL THEN ${grantResultOf('0')}; END IF;
     END`;
 }

@@ -1,6 +1,6 @@
 /** The SQL of the stored procedures of schema version 3, with which `typeormLock()` takes and releases locks on MySQL. */
 import { type LockTable, partOf } from '../lock-table.js';
-import { LOCK_NOWAIT, NO_SUCH_SAVEPOINT, WAITS } from './mysql.js';
+import { LOCK_NOWAIT, NO_SUCH_SAVEPOINT, WAITING_COMMENT } from './mysql.js';
 import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
 
 /**
@@ -14,7 +14,7 @@ import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
  * The procedures also know `commit and try`, which commits first and doesn't wait. Only the check of the schema sends it,
  * because it creates no row.
  */
-export type Way = 'begin' | 'again' | 'join' | 'adopted';
+export type AcquireMode = 'begin' | 'again' | 'join' | 'adopted';
 
 /**
  * A named lock that shows which session holds a lock. No call waits for it.
@@ -26,12 +26,12 @@ export function holderLock(id: string, database = 'DATABASE()'): string {
 }
 
 /** A named lock that a session has while it creates the row of a lock. */
-export function creatorOf(id: string, database?: string): string {
+export function creatorLock(id: string, database?: string): string {
   return holderLock(`${id}, ' new'`, database);
 }
 
 /** The SQL expression that a call for a lock returns. `Dialect.grantOf` reads it. */
-export function answerOf(token: string): string {
+export function grantResultOf(token: string): string {
   return `SELECT CONCAT(${token}, ' ', CONNECTION_ID(), ' ', TIMESTAMPDIFF(MICROSECOND, begun, UTC_TIMESTAMP(6)) / 1000, ' ',
         @@innodb_rollback_on_timeout + 0) AS taken`;
 }
@@ -55,7 +55,7 @@ const BEGUN = 'SAVEPOINT distributed_lock_begun';
 export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION; ${BEGUN}`;
 
 /** The clause for a COMMIT or ROLLBACK that only ends the transaction, whatever the session's `completion_type` says. */
-export const PLAINLY = 'AND NO CHAIN NO RELEASE';
+export const NO_CHAIN_NO_RELEASE = 'AND NO CHAIN NO RELEASE';
 
 /** Sets `was_open`, and releases the named locks while no other session can have the rows. */
 export const BEFORE_END = `BEGIN
@@ -91,7 +91,7 @@ export function beginProcedure(table: LockTable): string {
       DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       ${limitSilence('silence')};
       IF NOT is_open THEN ${BEGIN}; END IF;
-      ${answerOf('0')};
+      ${grantResultOf('0')};
     END`;
 }
 
@@ -101,7 +101,7 @@ export function endProcedure({ end }: LockTable): string {
     BEGIN
       DECLARE was_open INT DEFAULT TRUE;
       ${BEFORE_END};
-      IF is_done THEN COMMIT ${PLAINLY}; ELSE ROLLBACK ${PLAINLY}; END IF;
+      IF is_done THEN COMMIT ${NO_CHAIN_NO_RELEASE}; ELSE ROLLBACK ${NO_CHAIN_NO_RELEASE}; END IF;
       ${RESTORE_SILENCE};
       SELECT was_open AS was_open;
     END`;
@@ -114,7 +114,7 @@ export function drawProcedure(table: LockTable): string {
       DECLARE taken BIGINT;
       ${BEGIN};
       ${drawToken(table)};
-      COMMIT ${PLAINLY};
+      COMMIT ${NO_CHAIN_NO_RELEASE};
       SELECT CONCAT(taken) AS taken;
     END`;
 }
@@ -128,17 +128,17 @@ export function drawProcedure(table: LockTable): string {
 export function tryOwnRow(table: LockTable, read: string): string {
   return `${read} FOR UPDATE SKIP LOCKED;
         IF held IS NULL AND way <> 'commit and try' THEN
-          IF GET_LOCK(${creatorOf('lock_id')}, 0) THEN
+          IF GET_LOCK(${creatorLock('lock_id')}, 0) THEN
             BEGIN
               DECLARE EXIT HANDLER FOR ${LOCK_NOWAIT} SET held = NULL;
               ${read} FOR UPDATE NOWAIT;
               IF held IS NULL THEN
-                ${upsertLock(table, 'lock_id', 'lock_name', WAITS)};
-                IF way <> 'join' THEN COMMIT ${PLAINLY}; ${BEGIN}; END IF;
+                ${upsertLock(table, 'lock_id', 'lock_name', WAITING_COMMENT)};
+                IF way <> 'join' THEN COMMIT ${NO_CHAIN_NO_RELEASE}; ${BEGIN}; END IF;
                 ${read} FOR UPDATE SKIP LOCKED;
               END IF;
             END;
-            DO RELEASE_LOCK(${creatorOf('lock_id')});
+            DO RELEASE_LOCK(${creatorLock('lock_id')});
           END IF;
         END IF`;
 }
@@ -161,7 +161,7 @@ export function grantProcedure(table: LockTable): string {
       DECLARE was_open INT DEFAULT TRUE;
       IF way = 'commit and try' THEN
         ${BEFORE_END};
-        COMMIT ${PLAINLY};
+        COMMIT ${NO_CHAIN_NO_RELEASE};
         SELECT was_open AS was_open;
         IF silence <> @@wait_timeout THEN ${limitSilence('silence')}; END IF;
         ${BEGIN};
@@ -180,6 +180,6 @@ export function grantProcedure(table: LockTable): string {
         DO GET_LOCK(${holderLock('lock_id')}, 0);
         IF way <> 'adopted' THEN ${drawToken(table)}; END IF;
       END IF;
-      ${answerOf('taken')};
+      ${grantResultOf('taken')};
     END`;
 }

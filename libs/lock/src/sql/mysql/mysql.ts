@@ -60,14 +60,14 @@ export const MYSQL: SqlDatabase = {
     const left = countdown(waitTime);
     await whileWaiting(session, waitTime, async () => {
       if (isReadCommitted) await session.run(waitingSelect(read, left()));
-      await session.run(`${write} ${WAITS}`, Math.max(left(), MIN_INSERT_MS));
+      await session.run(`${write} ${WAITING_COMMENT}`, Math.max(left(), MIN_INSERT_MS));
     });
     return session.run(`SELECT ${read}`);
   },
 };
 
 /** Stands in each statement that may wait for a lock, so that other sessions can find and cancel it. */
-export const WAITS = '/* distributed_lock waits */';
+export const WAITING_COMMENT = '/* distributed_lock waits */';
 
 /** The time that an INSERT itself may need. It must not be cancelled before that. */
 export const MIN_INSERT_MS = 100;
@@ -80,7 +80,7 @@ export const MIN_INSERT_MS = 100;
 export function waitingSelect(query: string, waitTime: number): string {
   if (waitTime <= 0) return `SELECT ${query} NOWAIT`;
   const limit = Math.min(Math.ceil(Math.max(waitTime, MIN_WAIT_MS)), 2 ** 31 - 1);
-  return `SELECT /*+ MAX_EXECUTION_TIME(${limit}) */ ${query} ${WAITS}`;
+  return `SELECT /*+ MAX_EXECUTION_TIME(${limit}) */ ${query} ${WAITING_COMMENT}`;
 }
 
 /**

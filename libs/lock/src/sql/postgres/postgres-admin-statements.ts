@@ -9,7 +9,7 @@ import type { AdminStatements } from '../admin-statements.js';
 import type { Statements } from '../script.js';
 import { endSessionsByNumber, type Pgpool } from './pgpool.js';
 
-export class PostgresOversight implements AdminStatements {
+export class PostgresAdminStatements implements AdminStatements {
   constructor(
     private readonly table: LockTable,
     private readonly pgpool: Pgpool,

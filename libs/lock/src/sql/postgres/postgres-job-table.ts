@@ -1,7 +1,7 @@
 import { JobTable } from '../job-table.js';
 import { literal, NOW, POSTGRES } from './postgres.js';
 import { grantRows } from './postgres-lease-table.js';
-import { hideFromWeb } from './postgres-schema.js';
+import { revokeSupabaseRoles } from './postgres-schema.js';
 
 /** Behind a pooler, a statement that waits keeps a session that locks may need. */
 const MAX_LOCK_WAIT_MS = 1_000;
@@ -18,7 +18,7 @@ export class PostgresJobTable extends JobTable {
     const { path } = this;
     return `DO $job$ DECLARE role_name text; BEGIN
 CREATE TABLE IF NOT EXISTS ${path} ${this.definition('COLLATE "C"', 'text')};
-${hideFromWeb(`TABLE ${path}`)};
+${revokeSupabaseRoles(`TABLE ${path}`)};
 END $job$`;
   }
 

@@ -1,6 +1,6 @@
 /** The statements for the lease table of `sqlLock()` on PostgreSQL. */
 import { NOW, POSTGRES } from './postgres.js';
-import { hideFromWeb } from './postgres-schema.js';
+import { revokeSupabaseRoles } from './postgres-schema.js';
 import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js';
 import { MAX_TABLE_WAIT_SECONDS, overwritingNotices } from '../notice-rows.js';
 
@@ -30,7 +30,7 @@ export class PostgresLeaseTable extends LeaseTable {
     const { path } = this;
     return `DO $lease$ DECLARE role_name text; BEGIN
 CREATE TABLE IF NOT EXISTS ${path} ${this.definition('COLLATE "C"')} WITH (fillfactor = 70);
-${hideFromWeb(`TABLE ${path}`)};
+${revokeSupabaseRoles(`TABLE ${path}`)};
 END $lease$`;
   }
 

@@ -3,7 +3,7 @@ import { FifoMutex } from '../../utils/fifo-mutex.js';
 import type { StoreLease } from './store-lease.js';
 
 /** What the polling call has learned from the store. If no member is set, that call has left. */
-export interface News {
+export interface PollResult {
   /** When it sent the try that failed, or found the lock held. `Infinity` if it got the lock itself. */
   readonly sentAt?: number;
   readonly holder?: string;
@@ -25,15 +25,15 @@ export class LocalCalls {
   streakSince: number | undefined;
   /** Ends the pause of the call with the turn. */
   wake: (() => void) | undefined;
-  private readonly listeners: ((news: News) => void)[] = [];
+  private readonly listeners: ((news: PollResult) => void)[] = [];
 
   /** Lets the call with the turn poll the store now, and resolves to what it learns. */
-  nextNews(): Promise<News> {
+  nextResult(): Promise<PollResult> {
     this.wake?.();
     return new Promise((resolve) => this.listeners.push(resolve));
   }
 
-  tell(news: News): void {
+  tell(news: PollResult): void {
     for (const listener of this.listeners.splice(0)) listener(news);
   }
 

@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 
 /** Makes the owners of one strategy's leases. */
-export class Owners {
+export class OwnerGenerator {
   /** The random part tells apart containers that have the same host name and process id. */
   readonly process = `process ${process.pid} on ${hostName()} (${randomBytes(9).toString('base64url')})`;
   private count = 0;

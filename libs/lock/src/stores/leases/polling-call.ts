@@ -3,7 +3,7 @@ import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.
 import type { LockRequest } from '../../contracts/lock-strategy.js';
 import type { LeaseAnswer, StoredLease } from './lease-store.js';
 import type { LocalCalls } from './local-calls.js';
-import type { Owners } from './owners.js';
+import type { OwnerGenerator } from './owners.js';
 import type { StoreAccess } from './store-access.js';
 import type { Grant } from './store-lease.js';
 
@@ -26,7 +26,7 @@ const MAX_FRESH_WAIT_MS = 500;
 /** What the waiters of one strategy share. */
 export interface Polling {
   readonly store: StoreAccess;
-  readonly owners: Owners;
+  readonly owners: OwnerGenerator;
   /** The range of a pause between two tries (milliseconds). */
   readonly minPause: number;
   readonly maxPause: number;
@@ -93,7 +93,7 @@ export class PollingCall {
     while (!calls.mutex.tryEnter()) {
       this.checkWanted();
       if ((calls.lease?.remaining ?? 0) > 0) throw this.busy(this.polling.owners.process);
-      const { sentAt = -Infinity, holder, failure } = await calls.nextNews();
+      const { sentAt = -Infinity, holder, failure } = await calls.nextResult();
       if (sentAt >= since) throw failure ?? this.busy(holder);
       if (failure !== undefined && performance.now() - since > MAX_FRESH_WAIT_MS) throw failure;
     }
@@ -116,27 +116,27 @@ export class PollingCall {
     for (;;) {
       this.checkWanted();
       const sentAt = performance.now();
-      const answer = await this.attempt().catch(failureOf);
-      if ('stored' in answer) return answer;
+      const response = await this.attempt().catch(failureOf);
+      if ('stored' in response) return response;
       this.checkWanted();
       calls.streakSince = undefined;
       const timeLeft = this.endsAt - performance.now();
-      this.wasRefused = !(answer instanceof Error);
-      if (answer instanceof Error) {
-        calls.tell({ sentAt, failure: answer });
-        if (timeLeft <= 0 || this.request.isPatient === true) throw answer;
+      this.wasRefused = !(response instanceof Error);
+      if (response instanceof Error) {
+        calls.tell({ sentAt, failure: response });
+        if (timeLeft <= 0 || this.request.isPatient === true) throw response;
         await this.pause(Math.min(Math.max(this.randomPause(), FAILURE_PAUSE_MS), timeLeft));
-      } else if (answer.undecidedFor === undefined) {
-        calls.tell({ sentAt, holder: answer.holder });
-        if (timeLeft <= 0) throw this.busy(answer.holder);
-        await this.pause(Math.min(this.pauseAfter(answer), timeLeft));
+      } else if (response.undecidedFor === undefined) {
+        calls.tell({ sentAt, holder: response.holder });
+        if (timeLeft <= 0) throw this.busy(response.holder);
+        await this.pause(Math.min(this.pauseAfter(response), timeLeft));
       } else {
         if (timeLeft <= 0) {
-          decidedAt ??= performance.now() + answer.undecidedFor;
+          decidedAt ??= performance.now() + response.undecidedFor;
           tieBreaks += 1;
-          if (tieBreaks > MIN_TIE_BREAKS && sentAt > decidedAt) throw this.busy(answer.holder);
+          if (tieBreaks > MIN_TIE_BREAKS && sentAt > decidedAt) throw this.busy(response.holder);
         }
-        await this.pause(Math.min(this.pauseAfter(answer), Math.random() * TIE_BREAK_PAUSE_MS));
+        await this.pause(Math.min(this.pauseAfter(response), Math.random() * TIE_BREAK_PAUSE_MS));
       }
     }
   }
@@ -151,7 +151,7 @@ export class PollingCall {
     let elapsed = stopwatch();
     this.isInDoubt = true;
     // Only for one ttl, because the store may get this after the call has given up.
-    const answer = await store.take({
+    const response = await store.take({
       key,
       owner: stored.owner,
       duration: ttl,
@@ -159,8 +159,8 @@ export class PollingCall {
       patience,
       wasRefused,
     });
-    this.isInDoubt = answer.isTaken;
-    if (!answer.isTaken) return answer;
+    this.isInDoubt = response.isTaken;
+    if (!response.isTaken) return response;
 
     const took = elapsed();
     const isLate = took > ttl / 2;
@@ -173,7 +173,7 @@ export class PollingCall {
     const remaining = this.longest - elapsed();
     if (this.ending === undefined && isKept && remaining >= ttl / 2) {
       this.isInDoubt = false;
-      return { stored, token: answer.token, remaining };
+      return { stored, token: response.token, remaining };
     }
     await this.undo();
     const reason = `its answers took ${Math.round(Math.max(took, elapsed()))} ms of a ttl of ${ttl} ms`;

@@ -27,13 +27,13 @@ export class StoreAccess {
   ) {}
 
   take(claim: LeaseClaim): Promise<LeaseAnswer> {
-    return this.ask(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
+    return this.request(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
   }
 
   /** @param onLoss - gets the reason of a refusal, if the store knows it */
   async renew(lease: StoredLease, duration: number, onLoss?: (reason: string) => void): Promise<boolean> {
     try {
-      return await this.ask(lease.key, () => this.store.renew(lease, withMargin(duration)));
+      return await this.request(lease.key, () => this.store.renew(lease, withMargin(duration)));
     } catch (error) {
       if (!(error instanceof LockLostError)) throw error;
       onLoss?.(error.reason);
@@ -42,7 +42,7 @@ export class StoreAccess {
   }
 
   release(lease: StoredLease, delay: number): Promise<void> {
-    return this.ask(lease.key, () => this.store.release(lease, delay));
+    return this.request(lease.key, () => this.store.release(lease, delay));
   }
 
   /**
@@ -71,19 +71,19 @@ export class StoreAccess {
   }
 
   /** Tries each open release a last time, waits at most `timeout` milliseconds for them, and closes the store. */
-  async close(patience: number): Promise<void> {
+  async close(timeout: number): Promise<void> {
     this.isClosing = true;
     for (const [timer, repeat] of this.repeats) {
       clearTimeout(timer);
       repeat();
     }
     this.repeats.clear();
-    await within(Promise.allSettled(this.releasing), patience).catch(() => undefined);
+    await within(Promise.allSettled(this.releasing), timeout).catch(() => undefined);
     await this.store.close?.();
   }
 
   /** Runs an operation of the store, and rejects only with errors of the library. */
-  async ask<T>(key: string | undefined, operation: () => Promise<T>): Promise<T> {
+  async request<T>(key: string | undefined, operation: () => Promise<T>): Promise<T> {
     try {
       return await (this.timeout === undefined
         ? operation()
@@ -119,7 +119,7 @@ export class StoreAccess {
  * @param onWait - gets a function that ends the wait sooner
  */
 export function within<T>(
-  answer: Promise<T>,
+  response: Promise<T>,
   timeout: number,
   onWait?: (interrupt: (error: Error) => void) => void,
 ): Promise<T> {
@@ -131,7 +131,7 @@ export function within<T>(
     // After a pause of the process, timers run before the responses that have arrived are read.
     const timer = setTimeout(() => setImmediate(fail, new Error(`no answer within ${timeout} ms`)), timeout);
     onWait?.(fail);
-    answer.then((value) => {
+    response.then((value) => {
       clearTimeout(timer);
       resolve(value);
     }, fail);

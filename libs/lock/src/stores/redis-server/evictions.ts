@@ -41,7 +41,7 @@ export class EvictionWatch {
     private readonly isAccepted: boolean,
     private readonly logger: Logger,
     /** Sends `INFO` to every connected server, and passes the replies to {@link see}. */
-    private readonly ask: () => void,
+    private readonly queryInfo: () => void,
   ) {}
 
   /** Describes a server that can evict, unless that is accepted. */
@@ -86,7 +86,7 @@ export class EvictionWatch {
     if (!canEvict && !this.isInUse && performance.now() < this.askedAt + IDLE_PAUSE) return;
     this.isInUse = false;
     this.askedAt = performance.now();
-    this.ask();
+    this.queryInfo();
   }
 
   private describe(address: string, policy: string | undefined): string {

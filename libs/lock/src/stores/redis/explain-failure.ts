@@ -9,7 +9,7 @@ import {
 } from '../redis-server/refusals.js';
 
 /** The advice for a failure of a Redis that was reached, so that address, password and TLS are known to be right. */
-export const AWAIT_REDIS = 'Calls work again when Redis does.';
+export const AWAIT_REDIS_ADVICE = 'Calls work again when Redis does.';
 
 /** Replaces the general advice of an error where its cause says more. Returns all other errors as they are. */
 export function explainFailure(error: unknown): unknown {
@@ -36,6 +36,6 @@ export function explainFailure(error: unknown): unknown {
 function adviceOnOutage(failure: Error): string | undefined {
   if (/is a replica|\bREADONLY\b/.test(failure.message))
     return 'Unless a failover is under way, give redisLock() the address of the master.';
-  if (isErrorReply((failure.cause as Error | undefined) ?? failure)) return AWAIT_REDIS;
+  if (isErrorReply((failure.cause as Error | undefined) ?? failure)) return AWAIT_REDIS_ADVICE;
   return isCutOff(failure.message) ? `Redis ${CUT_OFF_CAUSES}.` : undefined;
 }

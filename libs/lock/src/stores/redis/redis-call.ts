@@ -9,7 +9,7 @@ import {
 } from '../../contracts/lock-error.js';
 import { LATE_ANSWER_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { Caller, Refusal } from './core/lock-core.types.js';
-import { AWAIT_REDIS } from './explain-failure.js';
+import { AWAIT_REDIS_ADVICE } from './explain-failure.js';
 import { describeInstance } from './instance-id.js';
 import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
@@ -18,13 +18,13 @@ import type { Alarm } from './lock-route.types.js';
  * How long a non-waiting call gives Redis to reply (milliseconds). That includes a second try on a new connection.
  * It is also how long a confirmation waits for a new connection, counted from the loss of the old one.
  */
-const ANSWER_TIMEOUT = 1_000;
+const REPLY_TIMEOUT_MS = 1_000;
 
 /**
  * How often a call whose wait is over looks for a late reply. It ignores shorter blocks of the event loop.
  * It is also how often a confirmation looks for its new connection.
  */
-const ANSWER_POLL_MS = 10;
+const REPLY_POLL_MS = 10;
 
 /** Gets an error if Redis did not do it. */
 type Outcome = (failure: Error | undefined) => void;
@@ -66,7 +66,7 @@ export class RedisCall implements Caller, StrategyLease {
     const { clock } = route;
     this.startedAt = clock.now();
     // The command leaves when this turn of the event loop ends, perhaps after long work.
-    if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + ANSWER_TIMEOUT));
+    if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + REPLY_TIMEOUT_MS));
     else if (waitTime !== Infinity) {
       this.waitUntil(this.startedAt + waitTime);
       clock.afterTurn(() => (this.unsentFor = clock.now() - this.startedAt));
@@ -99,7 +99,7 @@ export class RedisCall implements Caller, StrategyLease {
     if (!refusal.busy) {
       const { error } = refusal;
       const next = this.route.isConnected
-        ? AWAIT_REDIS
+        ? AWAIT_REDIS_ADVICE
         : 'Check address, password and TLS, and that Redis runs.';
       return this.fail(this.unavailable(error.message, error, next));
     }
@@ -122,7 +122,7 @@ export class RedisCall implements Caller, StrategyLease {
    *
    * @param replyBy - the end of that extra time
    */
-  private waitUntil(time: number, answerBy?: number): void {
+  private waitUntil(time: number, replyBy?: number): void {
     if (this.reject === undefined) return;
     const { route } = this;
     const timeOut = (): void => {
@@ -130,9 +130,9 @@ export class RedisCall implements Caller, StrategyLease {
       const now = route.clock.now();
       const earliest = this.request.isRestOfWait === true ? this.startedAt + LATE_ANSWER_MS : now;
       const endsAt =
-        answerBy ?? Math.max(earliest, now + Math.min(this.unsentFor + now - time, ANSWER_TIMEOUT));
-      if (now + ANSWER_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
-      else this.waitUntil(now + ANSWER_POLL_MS, endsAt);
+        replyBy ?? Math.max(earliest, now + Math.min(this.unsentFor + now - time, REPLY_TIMEOUT_MS));
+      if (now + REPLY_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
+      else this.waitUntil(now + REPLY_POLL_MS, endsAt);
     };
     // After a pause of the process, Node runs timers before it reads replies that have arrived.
     this.alarm = route.clock.at(time, () => setImmediate(timeOut));
@@ -167,8 +167,10 @@ export class RedisCall implements Caller, StrategyLease {
 
   /** One after the other, so that each reply belongs to its request. */
   extend(duration: number): Promise<void> {
-    const ask = isConfirmation(this.signal, duration) ? () => this.confirm() : () => this.extendNow(duration);
-    const extended = (this.extending ?? Promise.resolve()).then(ask);
+    const send = isConfirmation(this.signal, duration)
+      ? () => this.confirm()
+      : () => this.extendNow(duration);
+    const extended = (this.extending ?? Promise.resolve()).then(send);
     this.extending = extended.catch(() => undefined);
     return extended;
   }
@@ -232,7 +234,7 @@ export class RedisCall implements Caller, StrategyLease {
       // Read once, because connections that open and break between two polls would move it for ever.
       const deadline = this.connectionDeadline;
       if (!this.expectsConnection(deadline)) throw error;
-      do await sleep(ANSWER_POLL_MS);
+      do await sleep(REPLY_POLL_MS);
       while (this.expectsConnection(deadline));
       await this.extendNow(0);
     }
@@ -240,7 +242,7 @@ export class RedisCall implements Caller, StrategyLease {
 
   /** Counts from the loss, so that the waits of many steps don't add up. It is in the past unless a connection is being replaced. */
   private get connectionDeadline(): number {
-    return (this.route.server?.reconnectingSince ?? -Infinity) + ANSWER_TIMEOUT;
+    return (this.route.server?.reconnectingSince ?? -Infinity) + REPLY_TIMEOUT_MS;
   }
 
   private expectsConnection(deadline: number): boolean {

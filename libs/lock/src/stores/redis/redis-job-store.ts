@@ -82,28 +82,28 @@ export class RedisJobStore implements JobStore {
     await router.start();
     let endsAt: number | undefined;
     /** The server to which the slot is moving. */
-    let asked: Server | undefined;
+    let redirectedTo: Server | undefined;
     for (;;) {
-      const server = asked ?? router.serverOf(this.index);
+      const server = redirectedTo ?? router.serverOf(this.index);
       const connection = server?.connection;
       const reply =
         connection &&
         (await new Promise<string | Error>((resolve) =>
-          connection.run(script, keys, args, asked !== undefined, resolve),
+          connection.run(script, keys, args, redirectedTo !== undefined, resolve),
         ));
       if (typeof reply === 'string') return reply;
 
       const isLate = performance.now() > (endsAt ??= performance.now() + MAX_SEARCH_MS);
       if (reply === undefined || !connection?.isOpen) {
         if (isLate || router.isDown) throw this.unavailable(reply ?? server?.lastError ?? router.lastError);
-        asked = undefined;
+        redirectedTo = undefined;
       } else if (!isLate && reply.message.startsWith('NOSCRIPT')) {
         connection.forget(script);
         continue;
       } else if (!isLate && isRedirection(reply)) {
         const [, target] = /^ASK \d+ (\S+)/.exec(reply.message) ?? [];
-        asked = target === undefined ? undefined : router.serverAt(target);
-        if (asked !== undefined) continue;
+        redirectedTo = target === undefined ? undefined : router.serverAt(target);
+        if (redirectedTo !== undefined) continue;
         router.refresh();
       } else {
         throw this.explain(reply);

@@ -87,7 +87,7 @@ export class RedisPeers implements LockPeers {
   async ask(
     question: string,
     names?: readonly string[],
-    patience = ANSWER_TIMEOUT,
+    timeoutMs = ANSWER_TIMEOUT,
   ): Promise<ReadonlyMap<string, string>> {
     await this.router.start();
     const connection = this.current;
@@ -122,7 +122,7 @@ export class RedisPeers implements LockPeers {
           if (inquiry.isComplete()) return end();
           if (!this.inquiries.has(number)) return;
           // This process may have been paused, so it first reads what has arrived.
-          timeout = this.clock.at(this.clock.now() + patience, () => setImmediate(end));
+          timeout = this.clock.at(this.clock.now() + timeoutMs, () => setImmediate(end));
         },
       );
     });

@@ -25,7 +25,7 @@ export class LeasePurge {
 
   constructor(private readonly connection: SerialConnection) {}
 
-  noteTake(): void {
+  recordTake(): void {
     this.takes += 1;
   }
 

@@ -45,7 +45,9 @@ export class LeaseRows {
       };
     });
     this.release = connection.batched((changes, run) => run(table.release(changes)).then(() => nothing));
-    this.reserve = connection.batched((wishes, run) => run(table.reserve(wishes)).then(() => nothing));
+    this.reserve = connection.batched((reservations, run) =>
+      run(table.reserve(reservations)).then(() => nothing),
+    );
     this.read = connection.batched(async (ids, run) => {
       const rows = await this.rowsOf(ids, run);
       return (id) => rows.get(id);

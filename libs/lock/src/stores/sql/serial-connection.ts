@@ -161,8 +161,8 @@ export class SerialConnection {
     return connection;
   }
 
-  private limited<T>(answer: Promise<T>, timeout = this.timeout): Promise<T> {
-    return within(answer, timeout, (interrupt) => (this.interrupt = interrupt));
+  private limited<T>(response: Promise<T>, timeout = this.timeout): Promise<T> {
+    return within(response, timeout, (interrupt) => (this.interrupt = interrupt));
   }
 
   private drop(): void {

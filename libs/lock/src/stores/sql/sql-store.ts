@@ -153,7 +153,7 @@ export class SqlStore implements AdvisingStore {
       if (isOpenFor(owner, row)) {
         // A new lease lasts for one `ttl`. So a `holdAtLeast` above the `ttl` needs a further statement, which extends the lease.
         const token = await rows.take({ id, key, owner, duration });
-        this.purge.noteTake();
+        this.purge.recordTake();
         if (token !== undefined) {
           this.idle.addHolder(owner);
           return { isTaken: true, token };

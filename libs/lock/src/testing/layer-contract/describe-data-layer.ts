@@ -6,8 +6,8 @@ import {
 } from '../strategy-contract/describe-lock-strategy.js';
 import { LayerBench } from './layer-bench.js';
 import type { DataLayerUnderTest } from './layer-under-test.js';
-import { EVERY_LAYER, ROUTED_LAYERS, WATCHING_LAYERS } from './layer.cases.js';
-import { PATIENCE } from './transaction-bench.js';
+import { EVERY_LAYER_CASES, ROUTED_LAYER_CASES, WATCHING_LAYER_CASES } from './layer.cases.js';
+import { CASE_TIMEOUT_MS } from './transaction-bench.js';
 
 /**
  * Registers a test for each promise of a data layer. Run it on a throwaway PostgreSQL, MySQL or MariaDB. It makes and drops a table
@@ -32,11 +32,11 @@ export function describeDataLayer(
   runner: TestRunner = globalRunner('describeDataLayer'),
 ): void {
   const bench = new LayerBench(subject);
-  const limit = 2 * PATIENCE;
+  const limit = 2 * CASE_TIMEOUT_MS;
   const cases = {
-    ...EVERY_LAYER,
-    ...(subject.isRouted === true && ROUTED_LAYERS),
-    ...(subject.transaction !== undefined && WATCHING_LAYERS),
+    ...EVERY_LAYER_CASES,
+    ...(subject.isRouted === true && ROUTED_LAYER_CASES),
+    ...(subject.transaction !== undefined && WATCHING_LAYER_CASES),
   };
   runner.describe(`the contract of the data layer ${subject.name}`, function (this: MochaSuite | void): void {
     if (typeof this?.timeout === 'function') this.timeout(limit);
@@ -45,7 +45,7 @@ export function describeDataLayer(
       const test = async (): Promise<void> => {
         const reason = await within(
           'the case ends. Is each connection given back',
-          PATIENCE,
+          CASE_TIMEOUT_MS,
           bench.prepare().then(() => run(bench)),
         );
         if (reason !== undefined) runner.notRun?.(reason);

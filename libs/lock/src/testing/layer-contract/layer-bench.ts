@@ -102,7 +102,7 @@ export class LayerBench extends TransactionBench {
     await this.query(`DROP TABLE IF EXISTS ${this.table}`).finally(() => this.app?.close());
   }
 
-  async inOwnTransaction(work: () => Promise<unknown>): Promise<unknown> {
+  async inApplicationTransaction(work: () => Promise<unknown>): Promise<unknown> {
     return this.subject.transaction?.(work, this.nest);
   }
 

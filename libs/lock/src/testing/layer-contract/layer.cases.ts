@@ -1,8 +1,8 @@
 /** The test cases of `describeDataLayer`, in groups by what a layer supports. */
 import { outsideLocks } from '../../core/context/outside-locks.js';
 import { afterCommit } from '../../core/context/after-commit.js';
-import { answerOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
-import { PATIENCE, type TransactionBench } from './transaction-bench.js';
+import { outcomeOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
+import { CASE_TIMEOUT_MS, type TransactionBench } from './transaction-bench.js';
 
 /**
  * The promises of a transaction that `describeDataLayer` checks, by the titles of their tests. A case that can't run here resolves to the
@@ -24,7 +24,7 @@ function errorOf(call: Promise<unknown>): Promise<unknown> {
   );
 }
 
-export const EVERY_LAYER: LayerCases = {
+export const EVERY_LAYER_CASES: LayerCases = {
   async 'commits the queries of a method, and returns its result'(bench) {
     promiseEqual(
       'transaction() resolves to the result',
@@ -57,7 +57,7 @@ export const EVERY_LAYER: LayerCases = {
     bench.beforeRelease = async () => (seen = await bench.stored());
     await bench.locked(() => bench.write(1));
     // A strategy may release in the background.
-    await eventually('the lock is released', PATIENCE, () => seen !== undefined);
+    await eventually('the lock is released', CASE_TIMEOUT_MS, () => seen !== undefined);
     promiseEqual('transaction() resolves only after its COMMIT', seen, [1]);
   },
 
@@ -88,7 +88,7 @@ export const EVERY_LAYER: LayerCases = {
     await bench.overtake();
     promiseEqual(
       'query() returns the rows of the fence',
-      await answerOf(bench.locked(() => bench.write(2))),
+      await outcomeOf(bench.locked(() => bench.write(2))),
       'LOCK_STALE',
     );
     promiseEqual('the old holder writes nothing', await bench.stored(), [1]);
@@ -96,7 +96,7 @@ export const EVERY_LAYER: LayerCases = {
 
   async 'stores nothing of a holder that loses its lock'(bench) {
     const call = bench.locked(() => bench.write(1).then(() => bench.loseLock()));
-    promiseEqual('the call fails', await answerOf(call), 'LOCK_LOST');
+    promiseEqual('the call fails', await outcomeOf(call), 'LOCK_LOST');
     promiseEqual('its write is rolled back', await bench.stored(), []);
   },
 
@@ -115,12 +115,12 @@ export const EVERY_LAYER: LayerCases = {
   },
 
   async 'fails a call whose transaction the database has ended'(bench) {
-    const answer = await answerOf(bench.locked(() => bench.write(1).then(() => errorOf(bench.write(1)))));
+    const outcome = await outcomeOf(bench.locked(() => bench.write(1).then(() => errorOf(bench.write(1)))));
     // PostgreSQL aborts the transaction after the caught error. MySQL and MariaDB go on.
     promiseEqual(
       'the write is stored only if the call resolves',
       await bench.stored(),
-      answer === 'granted' ? [1] : [],
+      outcome === 'granted' ? [1] : [],
     );
   },
 
@@ -160,7 +160,7 @@ export const EVERY_LAYER: LayerCases = {
   },
 };
 
-export const ROUTED_LAYERS: LayerCases = {
+export const ROUTED_LAYER_CASES: LayerCases = {
   async 'commits the queries that a method does not await'(bench) {
     await bench.locked(() => void errorOf(bench.write(1).then(() => bench.write(2))));
     promiseEqual('the commit waits for queries at the gate', await bench.stored(), [1, 2]);
@@ -221,9 +221,9 @@ export const ROUTED_LAYERS: LayerCases = {
   },
 };
 
-export const WATCHING_LAYERS: LayerCases = {
+export const WATCHING_LAYER_CASES: LayerCases = {
   async "keeps a lock until the application's transaction ends"(bench) {
-    await bench.inOwnTransaction(async () => {
+    await bench.inApplicationTransaction(async () => {
       await bench.locked(() => bench.write(1), bench.key, { transaction: false });
       promise('the lock outlasts its call', await bench.isHeld());
       promiseEqual('a second call reuses it', await bench.locked(() => bench.read()), [1]);
@@ -234,7 +234,9 @@ export const WATCHING_LAYERS: LayerCases = {
 
   async "rolls a call back with the application's transaction"(bench) {
     await errorOf(
-      bench.inOwnTransaction(() => bench.locked(() => bench.write(1)).then(() => Promise.reject(FAILURE))),
+      bench.inApplicationTransaction(() =>
+        bench.locked(() => bench.write(1)).then(() => Promise.reject(FAILURE)),
+      ),
     );
     await bench.locked(() => bench.write(2));
     promiseEqual('the call has joined, and its lock is free', await bench.stored(), [2]);
@@ -242,12 +244,12 @@ export const WATCHING_LAYERS: LayerCases = {
 
   async 'makes a transaction inside a call a savepoint'(bench) {
     const nested = async (): Promise<void> => {
-      await bench.inOwnTransaction(() => bench.write(1));
+      await bench.inApplicationTransaction(() => bench.write(1));
       await errorOf(
-        bench.inOwnTransaction(() =>
+        bench.inApplicationTransaction(() =>
           bench
             .write(2)
-            .then(() => bench.inOwnTransaction(() => bench.write(3)))
+            .then(() => bench.inApplicationTransaction(() => bench.write(3)))
             .then(failAfter(bench, 4)),
         ),
       );

@@ -4,10 +4,10 @@ import { currentLease } from '../../core/call/lease.js';
 import type { LockRunOptions, LockService } from '../../core/service/lock.service.js';
 import { outsideLocks } from '../../core/context/outside-locks.js';
 import { rowsOf } from '../../sql/rows.js';
-import { answerOf, eventually } from '../strategy-contract/checks.js';
+import { outcomeOf, eventually } from '../strategy-contract/checks.js';
 
 /** Milliseconds after which a case counts as hanging. */
-export const PATIENCE = 60_000;
+export const CASE_TIMEOUT_MS = 60_000;
 
 export type CallOptions = Pick<LockRunOptions, 'transaction' | 'waitTime' | 'ttl' | 'holdAtMost'>;
 
@@ -28,7 +28,7 @@ export abstract class TransactionBench {
   /** Sends a statement as the application's services do. */
   abstract query(sql: string): Promise<unknown>;
 
-  abstract inOwnTransaction(work: () => Promise<unknown>): Promise<unknown>;
+  abstract inApplicationTransaction(work: () => Promise<unknown>): Promise<unknown>;
 
   /** Starts the application. */
   protected abstract start(): Promise<void>;
@@ -49,19 +49,19 @@ export abstract class TransactionBench {
   }
 
   locked<T>(work: () => Promise<T> | T, key = this.key, options: CallOptions = {}): Promise<T> {
-    return this.locks.run(key, () => work(), { transaction: true, waitTime: PATIENCE, ...options });
+    return this.locks.run(key, () => work(), { transaction: true, waitTime: CASE_TIMEOUT_MS, ...options });
   }
 
   /** Takes the lock away from the running call, and resolves when that knows it. */
   async loseLock(): Promise<void> {
     const lease = currentLease();
     await this.locks.forceRelease(this.key);
-    await eventually('the holder learns of its loss', PATIENCE, () => lease?.isLost === true);
+    await eventually('the holder learns of its loss', CASE_TIMEOUT_MS, () => lease?.isLost === true);
   }
 
   async isHeld(): Promise<boolean> {
     const other = outsideLocks(() => this.locked(() => true, this.key, { transaction: false, waitTime: 0 }));
-    return (await answerOf(other)) === 'LOCK_BUSY';
+    return (await outcomeOf(other)) === 'LOCK_BUSY';
   }
 
   /** Raises the fence of the key, as a holder does that comes after the next one. */

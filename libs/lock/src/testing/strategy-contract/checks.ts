@@ -10,16 +10,16 @@ export const SCALE = Math.max(1, Number(process.env.LOCK_CONTRACT_SCALE ?? 1));
 export class ContractViolation extends Error {
   constructor(
     promise: string,
-    readonly facts?: unknown,
+    readonly details?: unknown,
   ) {
-    super(facts === undefined ? promise : `${promise}\n${JSON.stringify(facts, undefined, 2)}`);
+    super(details === undefined ? promise : `${promise}\n${JSON.stringify(details, undefined, 2)}`);
     this.name = 'ContractViolation';
   }
 }
 
 /** @throws {ContractViolation} the promise does not hold. */
-export function promise(text: string, holds: boolean, facts?: unknown): asserts holds {
-  if (!holds) throw new ContractViolation(text, facts);
+export function promise(text: string, holds: boolean, details?: unknown): asserts holds {
+  if (!holds) throw new ContractViolation(text, details);
 }
 
 /** @throws {ContractViolation} the two differ. */
@@ -94,7 +94,7 @@ export function gate<T = void>(): { readonly passed: Promise<T>; readonly open: 
 }
 
 /** How a call ends: 'granted', or the code of its error. `tryAcquire` resolves to null when the lock is busy. */
-export function answerOf(call: Promise<unknown>): Promise<string> {
+export function outcomeOf(call: Promise<unknown>): Promise<string> {
   return call.then(
     (result) => (result === null ? 'LOCK_BUSY' : 'granted'),
     (error: { code?: string; message?: string }) => error.code ?? String(error.message),

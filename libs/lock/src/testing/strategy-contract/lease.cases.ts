@@ -68,8 +68,8 @@ export const leaseCases: readonly ContractCase[] = [
         const isLost = async (): Promise<boolean> => (await last.state()).aborted;
         await eventually('the signal of the waiter aborts', arena.patience, isLost);
       } else {
-        const facts = { released, at: last.at };
-        promise('the waiter gets the lock after the others have released it', last.at >= released, facts);
+        const details = { released, at: last.at };
+        promise('the waiter gets the lock after the others have released it', last.at >= released, details);
       }
       await last.release();
     },
@@ -135,8 +135,8 @@ export const leaseCases: readonly ContractCase[] = [
       await next.release();
       const last = await arena.soon('the next gets the lock that was kept', later.granted);
       const waited = last.at - askedAt;
-      const facts = { waited, holdAtLeast };
-      promise('the lock of a killed holder is kept until holdAtLeast', waited >= holdAtLeast - 2, facts);
+      const details = { waited, holdAtLeast };
+      promise('the lock of a killed holder is kept until holdAtLeast', waited >= holdAtLeast - 2, details);
       await last.release();
     },
   },
@@ -226,9 +226,9 @@ export const leaseCases: readonly ContractCase[] = [
       };
       const options = { whenBusy: 'skip', holdAtLeast: LONG_HOLD } as const;
       const calls = applications.map(({ locks }) => locks.run(key, job, options));
-      const answers = await arena.soon('both calls end', Promise.all(calls));
+      const outcomes = await arena.soon('both calls end', Promise.all(calls));
       promiseEqual('the job runs once', runs, 1);
-      promiseEqual('one call skips it', answers.filter((answer) => answer === undefined).length, 1);
+      promiseEqual('one call skips it', outcomes.filter((outcome) => outcome === undefined).length, 1);
       const forced = applications[0].locks.forceRelease(key).catch(() => undefined);
       await arena.soon('the lock is released by force', forced);
     },

@@ -1,8 +1,8 @@
 /** Runs a contender in a child process, so that the cases can test what happens when a holder is killed or paused. */
 import { type ChildProcess, fork, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { Contender, ContenderError, type ContenderLine } from './contender.js';
-import type { ContenderMessage, ContenderQuestion } from './contender-host.js';
+import { Contender, ContenderError, type ContenderChannel } from './contender.js';
+import type { ContenderMessage, ContenderRequest } from './contender-host.js';
 import { within } from './checks.js';
 import type { WorkerFile } from './strategy-under-test.js';
 
@@ -78,7 +78,7 @@ export async function pauseProcess({ pid }: ChildProcess): Promise<() => Promise
 
 const PAUSE = `trap '' INT TERM HUP; kill -STOP "$1" || exit; echo paused; read -r _; kill -CONT "$1"`;
 
-class ProcessLine implements ContenderLine {
+class ProcessLine implements ContenderChannel {
   readonly child: ChildProcess;
   /** Resolves when the process takes commands. */
   readonly ready: Promise<void>;
@@ -120,13 +120,13 @@ class ProcessLine implements ContenderLine {
     });
   }
 
-  ask(command: ContenderQuestion['command']): Promise<never> {
+  request(command: ContenderRequest['command']): Promise<never> {
     if (!this.isAlive) return Promise.reject(this.endedError());
     this.lastId += 1;
     const id = this.lastId;
     return new Promise((resolve, reject) => {
       this.questions.set(id, { resolve: resolve as (answer: unknown) => void, reject });
-      this.child.send({ id, command } satisfies ContenderQuestion, (error) => {
+      this.child.send({ id, command } satisfies ContenderRequest, (error) => {
         if (error !== null) reject(error);
       });
     });

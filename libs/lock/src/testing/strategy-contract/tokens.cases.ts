@@ -1,7 +1,7 @@
 import type { Lease } from '../../core/call/lease.js';
 import type { LockAcquireOptions, LockService } from '../../core/service/lock.service.js';
 import type { Arena } from './arena.js';
-import { answerOf, eventually, promise, promiseEqual } from './checks.js';
+import { outcomeOf, eventually, promise, promiseEqual } from './checks.js';
 import { type ContractCase, everyStrategy } from './contract-case.js';
 
 /** Milliseconds. No case waits for its end. */
@@ -26,17 +26,17 @@ export const tokensCases: readonly ContractCase[] = [
 ];
 
 async function refuses(calls: Calls): Promise<void> {
-  calls.ask();
+  calls.request();
   const holder = await calls.next();
-  promiseEqual('the token is refused', await answerOf(calls.force(holder.token ?? 1)), 'LOCK_CONFIGURATION');
+  promiseEqual('the token is refused', await outcomeOf(calls.force(holder.token ?? 1)), 'LOCK_CONFIGURATION');
   await calls.isUnharmed(holder);
 }
 
 /** The waiters are of one process, because a strategy may hand the lock off among them without telling its store. */
 async function servesNeighbours(calls: Calls): Promise<void> {
-  calls.ask({ holdAtLeast: LONG });
+  calls.request({ holdAtLeast: LONG });
   const first = await calls.next();
-  for (let waiter = 0; waiter < 3; waiter += 1) calls.ask();
+  for (let waiter = 0; waiter < 3; waiter += 1) calls.request();
   promiseEqual('another token frees nothing', await calls.force(Number(first.token) + 1), false);
   await calls.isUnharmed(first);
   await calls.takeFrom(first);
@@ -51,8 +51,8 @@ async function servesNeighbours(calls: Calls): Promise<void> {
 }
 
 async function keepsReaders(calls: Calls): Promise<void> {
-  calls.ask({ shared: true });
-  calls.ask({ shared: true });
+  calls.request({ shared: true });
+  calls.request({ shared: true });
   const [one, other] = [await calls.next(), await calls.next()];
   await calls.takeFrom(one);
   await calls.isLate(one, other);
@@ -61,7 +61,7 @@ async function keepsReaders(calls: Calls): Promise<void> {
 /** Calls of one application for one key, and another application that ends them. */
 class Calls {
   private readonly granted: Lease[] = [];
-  private readonly asked: Promise<Lease>[] = [];
+  private readonly requested: Promise<Lease>[] = [];
   private readonly over = new AbortController();
 
   constructor(
@@ -71,15 +71,15 @@ class Calls {
     private readonly other: LockService,
   ) {}
 
-  ask(options: LockAcquireOptions = {}): void {
-    const asked = this.own.acquire(this.key, {
+  request(options: LockAcquireOptions = {}): void {
+    const requested = this.own.acquire(this.key, {
       waitTime: LONG,
       ttl: LONG,
       signal: this.over.signal,
       ...options,
     });
-    this.asked.push(asked);
-    asked.then(
+    this.requested.push(requested);
+    requested.then(
       (lease) => this.granted.push(lease),
       () => undefined,
     );
@@ -97,7 +97,7 @@ class Calls {
 
   async takeFrom(holder: Lease): Promise<void> {
     promiseEqual('the token frees its holder', await this.force(holder.token), true);
-    promiseEqual('no extension brings it back', await answerOf(holder.extend(2 * LONG)), 'LOCK_LOST');
+    promiseEqual('no extension brings it back', await outcomeOf(holder.extend(2 * LONG)), 'LOCK_LOST');
     promise('its signal aborts', holder.signal.aborted);
     await holder.release();
   }
@@ -116,6 +116,6 @@ class Calls {
 
   async end(): Promise<void> {
     this.over.abort();
-    await Promise.allSettled(this.asked.map(async (asked) => (await asked).release()));
+    await Promise.allSettled(this.requested.map(async (requested) => (await requested).release()));
   }
 }

@@ -14,7 +14,7 @@ import { Logger } from '../../utils/logger.js';
 import { addContext } from '../../core/context/ambient-contexts.js';
 
 /** A transaction or savepoint. */
-export interface Begun {
+export interface OpenLevel {
   commit(): Promise<void>;
   rollBack(): Promise<void>;
 }
@@ -23,7 +23,7 @@ export interface Begun {
 const MAX_WAIT_MS = 15_000;
 
 /** How long a lenient call waits for one other transaction. Well below the time limit of a test. */
-const PATIENCE_MS = 1_000;
+const MAX_LENIENT_WAIT_MS = 1_000;
 
 /** The connection, or a transaction or savepoint on it. */
 interface Level {
@@ -49,7 +49,7 @@ export class SingleConnection {
    */
   constructor(
     private readonly name: string,
-    private readonly begin: () => Promise<Begun>,
+    private readonly begin: () => Promise<OpenLevel>,
   ) {}
 
   get isActive(): boolean {
@@ -67,7 +67,7 @@ export class SingleConnection {
   async run<T>(request: TransactionRequest, work: () => Promise<T>, isLenient: boolean): Promise<T> {
     const outer = this.level;
     const { begun } = outer;
-    const waitTime = isLenient ? PATIENCE_MS : MAX_WAIT_MS;
+    const waitTime = isLenient ? MAX_LENIENT_WAIT_MS : MAX_WAIT_MS;
     if (!(await outer.turns.enter({ waitTime, signal: request.signal }))) {
       if (!isLenient) throw noTurn(request, this.name);
       if (outer.begun !== begun) return this.run(request, work, isLenient);
@@ -116,6 +116,6 @@ function noTurn(request: TransactionRequest, name: string): LockUnavailableError
 function warnOfNoTurn(request: TransactionRequest, name: string): void {
   new Logger('DistributedLock').warn(
     `The call of "${keysOf(request)}" runs without a transaction of its own, because ${name} runs one at a time, and that of ` +
-      `another call did not end within ${PATIENCE_MS} ms. Its writes are committed or rolled back with that one.`,
+      `another call did not end within ${MAX_LENIENT_WAIT_MS} ms. Its writes are committed or rolled back with that one.`,
   );
 }

@@ -14,7 +14,7 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { type Begun, SingleConnection } from './single-connection.js';
+import { type OpenLevel, SingleConnection } from './single-connection.js';
 import { TransactionOfTest } from './transaction-of-test.js';
 
 /** The part of TypeORM's `DataSource` that is used here. That package may not be installed. */
@@ -32,7 +32,7 @@ export const SQLITE_TYPES: readonly string[] = ['sqlite', 'better-sqlite3', 'sql
 /** By data source, because several applications of a test may have the same. */
 const connections = new WeakMap<SqliteSource, SingleConnection>();
 
-async function begin(source: SqliteSource): Promise<Begun> {
+async function begin(source: SqliteSource): Promise<OpenLevel> {
   const runner = source.createQueryRunner();
   await runner.startTransaction();
   return { commit: () => runner.commitTransaction(), rollBack: () => runner.rollbackTransaction() };

@@ -13,7 +13,7 @@ type User = Pick<CallInTest, 'use'>;
 /** The call of the running code, for each data source's runner. */
 const users = new AsyncLocalStorage<ReadonlyMap<TestRunner, User | undefined> | undefined>();
 
-export class TestRunnerUses {
+export class QueryRunnerInterceptor {
   /** The code in `outsideLocks()` belongs to no call. It works only while it has this reference. */
   readonly context = addContext({ leave: (work) => users.run(undefined, work) });
   private calls = 0;

@@ -9,11 +9,11 @@ import { Latch } from '../../../utils/promises.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
 import { CheckedRows } from './checked-versions.js';
-import { dataOf, differences, isNew, keysOf, setStored, storedOf } from './entity-state.js';
+import { dataOf, differences, isNew, keysOf, setStored, storedValuesOf } from './entity-state.js';
 import { HandOver, type WhenFree } from './hand-over.js';
 import { forgetRestored, guardIncomplete } from './refresh/outdated.js';
 import { OwnCollections } from './refresh/own-collections.js';
-import { Refresh } from './refresh/refresh.js';
+import { EntityRefresh } from './refresh/refresh.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
 
 /** What a call needs of the calls around it. */
@@ -56,7 +56,7 @@ export class CallEntities {
   /** What the next flush of its caller would have deleted as orphans, when it began. */
   private orphans: readonly object[] = [];
   private isFlushing = false;
-  private refresh: Refresh | undefined;
+  private refresh: EntityRefresh | undefined;
   private ownCollections: OwnCollections | undefined;
   private checkedRows: CheckedRows | undefined;
   private handOver: HandOver | undefined;
@@ -118,8 +118,8 @@ export class CallEntities {
       this.ownCollections = new OwnCollections(this.em, items.isChosen, (work) => this.around.quietly(work));
   }
 
-  private newRefresh(): Refresh {
-    return new Refresh(
+  private newRefresh(): EntityRefresh {
+    return new EntityRefresh(
       this.em,
       (entity) => this.isRemoved(entity),
       (work) => this.around.quietly(work),
@@ -145,7 +145,7 @@ export class CallEntities {
     if (saved === undefined || before.isEmpty || saved.equals(before)) return false;
     return (
       !this.hasRead(before) ||
-      differences(this.em, entity, saved.stored, storedOf(entity), [...keysOf(property)]).length === 0
+      differences(this.em, entity, saved.stored, storedValuesOf(entity), [...keysOf(property)]).length === 0
     );
   }
 
@@ -165,7 +165,7 @@ export class CallEntities {
     if (
       by === 'query' &&
       this.hasRead(before) &&
-      differences(this.em, entity, before.stored, storedOf(entity), keys).length > 0
+      differences(this.em, entity, before.stored, storedValuesOf(entity), keys).length > 0
     )
       this.refresh?.outdated.freeze(entity, 'readBeside', keys);
     const isUntouched = this.saved.get(entity)?.get(property)?.equals(before) === true;
@@ -217,7 +217,7 @@ export class CallEntities {
     this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.accept()));
     // A nested call flushes this entity manager before it begins. Its own flushes count only if it succeeds.
     if (em === this.em || this.around.current() === this)
-      for (const changeSet of uow.getChangeSets()) this.handOver?.note(changeSet);
+      for (const changeSet of uow.getChangeSets()) this.handOver?.recordChange(changeSet);
   }
 
   private get isRunningHere(): boolean {

@@ -13,7 +13,7 @@
 import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
 import { isInsideLock } from '../../../transactions/state/transaction.js';
 import { metaOf } from '../private-members.js';
-import { isGlobal, rowOf } from './entity-state.js';
+import { isGlobal, rowKeyOf } from './entity-state.js';
 import { hashOf } from './values.js';
 
 type Version = number | Date;
@@ -34,7 +34,7 @@ export function hasCheckedVersion(entity: object): boolean {
  *
  * @param twin - a second object with the row as the refresh has read it
  */
-export function noteNewerVersion(entity: object, twin: object): void {
+export function recordNewerVersion(entity: object, twin: object): void {
   const [own, stored] = [hashOf(versionOf(entity)), versionOf(twin)];
   if (own !== hashOf(stored)) checks.get(entity)?.set(own, stored);
 }
@@ -43,7 +43,10 @@ export function noteNewerVersion(entity: object, twin: object): void {
  * Runs before MikroORM checks a `lockVersion`, and returns a function to run if that check passes. Inside a lock, the check compares with
  * the row's version, even if an earlier check has kept that version out of the entity.
  */
-export function noteCheck(entity: object, { lockMode, lockVersion }: LockOptions): (() => void) | undefined {
+export function recordVersionCheck(
+  entity: object,
+  { lockMode, lockVersion }: LockOptions,
+): (() => void) | undefined {
   if (lockMode !== LockMode.OPTIMISTIC || lockVersion === undefined) return undefined;
   const newer = isInsideLock() ? checks.get(entity)?.get(hashOf(versionOf(entity))) : undefined;
   if (newer === lockVersion) Reflect.set(entity, metaOf(entity).versionProperty, newer);
@@ -64,17 +67,17 @@ export class CheckedRows {
   constructor(entities: readonly object[]) {
     for (const entity of entities)
       if (hasCheckedVersion(entity) && !isGlobal(entity))
-        this.versions.set(rowOf(entity), hashOf(versionOf(entity)));
+        this.versions.set(rowKeyOf(entity), hashOf(versionOf(entity)));
   }
 
   /** @throws {OptimisticLockError} the call's first update of a row starts from another version than the caller has checked. */
   check(changeSets: readonly ChangeSet<object>[]): void {
     for (const { type, entity } of this.versions.size === 0 ? [] : changeSets) {
-      const checked = type.startsWith('update') ? this.versions.get(rowOf(entity)) : undefined;
+      const checked = type.startsWith('update') ? this.versions.get(rowKeyOf(entity)) : undefined;
       if (checked === undefined || versionOf(entity) === undefined) continue;
       if (checked !== hashOf(versionOf(entity)) && !hasCheckedVersion(entity))
         throw OptimisticLockError.lockFailed(entity);
-      this.versions.delete(rowOf(entity));
+      this.versions.delete(rowKeyOf(entity));
     }
   }
 }

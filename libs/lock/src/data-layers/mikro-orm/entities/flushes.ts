@@ -15,7 +15,7 @@ export function trackCommit<T>(unit: UnitOfWork, commit: () => Promise<T>): Prom
 }
 
 /** Records that a flush waits for a call, so that the call doesn't wait for the flush. */
-export function holdBack(unit: UnitOfWork, wait: Promise<void>): Promise<void> {
+export function trackWaitingFlush(unit: UnitOfWork, wait: Promise<void>): Promise<void> {
   heldBack.add(unit);
   return wait.finally(() => heldBack.delete(unit));
 }

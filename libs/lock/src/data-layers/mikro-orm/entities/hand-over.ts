@@ -10,22 +10,22 @@ import {
   changesOf,
   differences,
   entitiesOf,
-  fill,
+  fillCollection,
   isCollection,
   isLoaded,
   isNew,
   isPartial,
   ownerOf,
-  pointAt,
+  setRelationTarget,
   propertiesOf,
-  rowOf,
-  rowsOf,
-  storedOf,
+  rowKeyOf,
+  byRowKey,
+  storedValuesOf,
   targetOf,
   versionsOf,
 } from './entity-state.js';
-import { saveNote } from './refresh/loads.js';
-import { Merge } from './merge.js';
+import { saveLoadRecords } from './refresh/loads.js';
+import { EntityMerger } from './merge.js';
 
 /** Runs work when no other call uses these entities. */
 export type WhenFree = (entities: readonly object[], work: () => void) => void;
@@ -45,16 +45,16 @@ export class HandOver {
     private readonly isShared: (entity: object) => boolean,
   ) {}
 
-  note({ type, entity, payload }: ChangeSet<object>): void {
-    if (type.startsWith('delete')) return void this.deleted.set(entity, rowOf(entity));
+  recordChange({ type, entity, payload }: ChangeSet<object>): void {
+    if (type.startsWith('delete')) return void this.deleted.set(entity, rowKeyOf(entity));
     if (!type.startsWith('update')) return;
     const names = Object.keys(payload).map((key) => ownerOf(entity, key));
-    this.noteUpdate(entity, names);
+    this.recordUpdate(entity, names);
   }
 
-  private noteUpdate(entity: object, names: Iterable<string>): void {
+  private recordUpdate(entity: object, names: Iterable<string>): void {
     this.updated.set(entity, new Set([...(this.updated.get(entity) ?? []), ...names]));
-    if (this.isShared(entity) || (this.rows ??= rowsOf(entitiesOf(this.caller))).has(rowOf(entity)))
+    if (this.isShared(entity) || (this.rows ??= byRowKey(entitiesOf(this.caller))).has(rowKeyOf(entity)))
       this.known.add(entity);
   }
 
@@ -63,7 +63,7 @@ export class HandOver {
     for (const [entity, row] of nested.deleted) this.deleted.set(entity, row);
     for (const entity of [...nested.known, ...nested.entities]) {
       const names = nested.updated.get(entity);
-      if (names !== undefined) this.noteUpdate(entity, names);
+      if (names !== undefined) this.recordUpdate(entity, names);
     }
   }
 
@@ -82,9 +82,9 @@ export class HandOver {
     const updated = [...this.known, ...entitiesOf(this.em)].filter(
       (entity) => this.updated.has(entity) && !this.isShared(entity),
     );
-    const rows = rowsOf(updated.length === 0 ? [] : entitiesOf(this.caller));
+    const rows = byRowKey(updated.length === 0 ? [] : entitiesOf(this.caller));
     for (const entity of updated) {
-      const own = rows.get(rowOf(entity)) ?? entity;
+      const own = rows.get(rowKeyOf(entity)) ?? entity;
       const name =
         own === entity
           ? undefined
@@ -102,25 +102,25 @@ export class HandOver {
     const { caller, entities } = this;
     if (entities.length + this.deleted.size === 0) return;
     const unit = caller.getUnitOfWork(false);
-    const [ours, theirs] = [rowsOf(entities), rowsOf(this.deleted.size === 0 ? [] : entitiesOf(caller))];
-    for (const entity of gone) if (ours.has(rowOf(entity))) unit.getIdentityMap().delete(entity);
+    const [ours, theirs] = [byRowKey(entities), byRowKey(this.deleted.size === 0 ? [] : entitiesOf(caller))];
+    for (const entity of gone) if (ours.has(rowKeyOf(entity))) unit.getIdentityMap().delete(entity);
     // Those that are managed again were inserted again, or their deletion was rolled back.
     const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
     for (const stack of [unit.getPersistStack(), unit.getRemoveStack()])
       for (const [entity] of deleted) stack.delete(entity);
     // The caller's object for such a row may be its replacement, which the call has inserted.
-    const living = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
+    const stillManaged = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
     const ownDeleted = deleted
       .flatMap(([entity, row]) => theirs.get(entity) ?? theirs.get(row) ?? [])
-      .filter((own) => !living.has(own));
+      .filter((own) => !stillManaged.has(own));
     dropFromIdentityMap(caller, ownDeleted);
-    const merge = new Merge(
+    const merge = new EntityMerger(
       caller,
       (item) => unit.getRemoveStack().has(item) || unit.getOrphanRemoveStack().has(item),
     );
     const adopted = merge.adopt(entities);
     const twins = entities.filter((entity) => merge.ownOf(entity) !== entity);
-    const before = new Map(twins.map((twin) => [twin, { ...storedOf(merge.ownOf(twin)) }]));
+    const before = new Map(twins.map((twin) => [twin, { ...storedValuesOf(merge.ownOf(twin)) }]));
     const join = (): void => {
       for (const entity of twins.length === 0 ? [] : adopted) {
         merge.relate(entity);
@@ -133,7 +133,9 @@ export class HandOver {
           this.takeValues(
             merge,
             twin,
-            differences(caller, own, before.get(twin) ?? {}, storedOf(own)).map((key) => ownerOf(own, key)),
+            differences(caller, own, before.get(twin) ?? {}, storedValuesOf(own)).map((key) =>
+              ownerOf(own, key),
+            ),
           );
       }
       for (const twin of twins) takeCollections(merge, twin);
@@ -148,7 +150,7 @@ export class HandOver {
     whenFree([...twins.map((twin) => merge.ownOf(twin)), ...ownDeleted], join);
   }
 
-  private takeValues(merge: Merge, twin: object, newer: readonly string[]): void {
+  private takeValues(merge: EntityMerger, twin: object, newer: readonly string[]): void {
     const own = merge.ownOf(twin);
     const updated = this.updated.get(twin);
     const news = merge.newsOf(own, twin).filter(({ name }) => !newer.includes(name));
@@ -171,16 +173,16 @@ function relateBack(entity: object, { name, inversedBy, targetMeta }: EntityProp
   const [left, joined] = [old, target].map((each): unknown => each && Reflect.get(each, inversedBy));
   const others = (items: readonly object[] = []): object[] => items.filter((item) => item !== entity);
   if (isCollection(left))
-    fill(left, others(left.getItems(false)), others(left.getSnapshot()), left.isDirty());
+    fillCollection(left, others(left.getItems(false)), others(left.getSnapshot()), left.isDirty());
   if (isCollection(joined)) {
     if (!joined.isInitialized() || isPartial(joined) || joined.contains(entity)) return;
-    fill(joined, [...joined, entity], [...others(joined.getSnapshot()), entity], joined.isDirty());
+    fillCollection(joined, [...joined, entity], [...others(joined.getSnapshot()), entity], joined.isDirty());
   } else if (target !== undefined && joined !== undefined && targetMeta !== undefined) {
-    pointAt(target, targetMeta.properties[inversedBy], entity);
+    setRelationTarget(target, targetMeta.properties[inversedBy], entity);
   }
 }
 
-function takeCollections(merge: Merge, twin: object): void {
+function takeCollections(merge: EntityMerger, twin: object): void {
   for (const { name } of metaOf(twin).relations) {
     const [mine, theirs] = [merge.ownOf(twin), twin].map((each): unknown => Reflect.get(each, name));
     if (!isCollection(mine) || !isCollection(theirs)) continue;
@@ -188,8 +190,8 @@ function takeCollections(merge: Merge, twin: object): void {
     if (!mine.isInitialized() && theirs.isInitialized()) {
       const added = mine.getItems(false);
       mine.hydrate([], false, isPartial(theirs));
-      fill(mine, added, [], added.length > 0);
-      saveNote(theirs)(mine);
+      fillCollection(mine, added, [], added.length > 0);
+      saveLoadRecords(theirs)(mine);
     }
     if (!mine.isInitialized()) continue;
     // One that is not loaded, or only in part, shows what was added at least.

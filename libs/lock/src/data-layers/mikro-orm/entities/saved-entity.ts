@@ -3,16 +3,16 @@ import { types } from 'node:util';
 import { ScalarReference, Utils, type Collection, type EntityProperty } from '@mikro-orm/core';
 import { loadedNamesOf, SavedState, type Data } from '../private-members.js';
 import {
-  fill,
+  fillCollection,
   isCollection,
   keysOf,
   newCollection,
   propertiesOf,
   setStored,
-  storedOf,
-  write,
+  storedValuesOf,
+  writeProperty,
 } from './entity-state.js';
-import { saveNote } from './refresh/loads.js';
+import { saveLoadRecords } from './refresh/loads.js';
 
 export class SavedEntity {
   readonly state: SavedState;
@@ -20,7 +20,7 @@ export class SavedEntity {
   private readonly loadedNames: string[];
 
   constructor(readonly entity: object) {
-    const stored = { ...storedOf(entity) };
+    const stored = { ...storedValuesOf(entity) };
     this.state = new SavedState(entity);
     this.loadedNames = [...loadedNamesOf(entity)];
     this.properties = propertiesOf(entity).map((each) => new SavedProperty(entity, each, stored));
@@ -64,7 +64,7 @@ export class SavedProperty {
   constructor(
     readonly entity: object,
     readonly property: EntityProperty,
-    readonly stored: Data = { ...storedOf(entity) },
+    readonly stored: Data = { ...storedValuesOf(entity) },
   ) {
     const value: unknown = Reflect.get(entity, property.name);
     this.value = value;
@@ -102,7 +102,7 @@ export class SavedProperty {
 
   /** Whether the property was read from the database since, or flushed. */
   get wasSynced(): boolean {
-    const stored = storedOf(this.entity);
+    const stored = storedValuesOf(this.entity);
     return (
       this.members?.wasSynced ??
       keysOf(this.property).some((key) => !Object.is(this.stored[key], stored[key]))
@@ -119,14 +119,14 @@ export class SavedProperty {
     const { entity, property, value } = this;
     setStored(entity, property, this.stored);
     if (!this.hasChanged && !this.wasSynced) return;
-    write(entity, property, value);
+    writeProperty(entity, property, value);
     this.members?.restore(property);
     this.restoreInside();
     // A loaded `Ref` can't be emptied, so the entity gets a new `Ref`.
     if (this.isEmpty && value instanceof ScalarReference && value.isInitialized()) {
       const empty = new ScalarReference();
       empty.bind(entity, property.name as never);
-      write(entity, property, empty);
+      writeProperty(entity, property, empty);
     }
   }
 
@@ -144,7 +144,7 @@ class SavedMembers {
   /** MikroORM replaces it with each read and flush. Undefined if the collection was overwritten without a read. */
   private readonly snapshot: readonly object[] | undefined;
   private readonly stored: readonly object[];
-  private readonly restoreNote: ((to: Collection<object>) => void) | undefined;
+  private readonly restoreLoadRecords: ((to: Collection<object>) => void) | undefined;
 
   constructor(private readonly collection: Collection<object>) {
     this.items = collection.getItems(false);
@@ -152,7 +152,7 @@ class SavedMembers {
     this.isLoaded = collection.isInitialized();
     this.snapshot = collection.getSnapshot();
     this.stored = [...(this.snapshot ?? [])];
-    this.restoreNote = this.isLoaded ? saveNote(collection) : undefined;
+    this.restoreLoadRecords = this.isLoaded ? saveLoadRecords(collection) : undefined;
   }
 
   get hasChanged(): boolean {
@@ -183,8 +183,8 @@ class SavedMembers {
       collection = newCollection(collection.owner, property);
       if (isOverwritten) collection.set([]);
     }
-    fill(collection, this.items, this.stored, this.isDirty);
-    this.restoreNote?.(collection);
+    fillCollection(collection, this.items, this.stored, this.isDirty);
+    this.restoreLoadRecords?.(collection);
   }
 }
 

@@ -35,7 +35,7 @@ import {
   propertyOf,
   targetsOf,
 } from './entity-state.js';
-import { holdBack } from './flushes.js';
+import { trackWaitingFlush } from './flushes.js';
 import { checkReplaced } from './refresh/outdated.js';
 import { SavedEntity, SavedProperty } from './saved-entity.js';
 import { waitForCall, waitForFlushes } from './waiting.js';
@@ -54,7 +54,7 @@ const STRANGER =
   "its caller's entity manager doesn't have it, as after em.clear() or in a new request context. Pass its id";
 
 /** The transaction that a call joins. */
-export interface Joined {
+export interface JoinedTransaction {
   readonly transaction: Transaction;
   /** Whether each read of a locked call locks its rows. */
   readonly locksReads: boolean;
@@ -95,7 +95,7 @@ export class SharedEntities implements CallSurroundings {
   /** Runs a whole call, from before its transaction or savepoint until after it. */
   async run<T>(
     caller: EntityManager,
-    joined: Joined | undefined,
+    joined: JoinedTransaction | undefined,
     args: readonly unknown[],
     work: (call: CallEntities) => Promise<T>,
   ): Promise<T> {
@@ -123,7 +123,7 @@ export class SharedEntities implements CallSurroundings {
    * A parallel call waits even if it has another key, because both calls would change the same objects. A parallel query doesn't wait: see
    * {@link settle}.
    */
-  private async admit(caller: EntityManager, joined: Joined | undefined): Promise<CallEntities> {
+  private async admit(caller: EntityManager, joined: JoinedTransaction | undefined): Promise<CallEntities> {
     const parent = this.current();
     const alone = (why: string): CallEntities => new CallEntities(caller, parent, why, this);
     if (caller.global || membersOf(caller).some(isGlobal)) return alone(ALONE.global);
@@ -172,7 +172,7 @@ export class SharedEntities implements CallSurroundings {
       if (call.whyAlone === undefined) this.claim(call, entities);
       const strangers = strangersAmong(args, caller, entities);
       call.begin(entities, strangers);
-      for (const entity of [...entities, ...strangers]) reportUses(entity, this.noteUse);
+      for (const entity of [...entities, ...strangers]) reportUses(entity, this.recordUse);
     });
   }
 
@@ -194,7 +194,7 @@ export class SharedEntities implements CallSurroundings {
         if (!isOrphan && isKept) call.keep(whenFree);
         else if (!isOrphan) call.undo();
         // The method may have left work behind, and MikroORM has replaced the accessors of each entity that it has loaded.
-        if (!isKept) for (const entity of entities) reportUses(entity, this.noteUse);
+        if (!isKept) for (const entity of entities) reportUses(entity, this.recordUse);
       } finally {
         call.end(isKept ? 'kept' : 'undone');
       }
@@ -204,7 +204,7 @@ export class SharedEntities implements CallSurroundings {
   /** @throws {LockConfigurationError} the flush would wait for ever, or lose a change. */
   beforeFlush({ em, uow }: FlushEventArgs): Promise<void> | undefined {
     checkReplaced(em.getUnitOfWork(false).getIdentityMap());
-    return this.sharing === 0 ? undefined : holdBack(uow, this.waitToFlush(em));
+    return this.sharing === 0 ? undefined : trackWaitingFlush(uow, this.waitToFlush(em));
   }
 
   afterFlush({ uow }: FlushEventArgs): void {
@@ -239,7 +239,7 @@ export class SharedEntities implements CallSurroundings {
   private readonly settleNow = (): void => this.quietly(() => undefined);
 
   /** Saves a property before code uses it that is not free to change it. */
-  private readonly noteUse = (entity: object, property: EntityProperty, isEdit: boolean): void => {
+  private readonly recordUse = (entity: object, property: EntityProperty, isEdit: boolean): void => {
     if (this.isQuiet) return;
     const call = this.current();
     if (this.uses.size > 0 && this.usesBy !== call) this.settleNow();
@@ -286,7 +286,7 @@ export class SharedEntities implements CallSurroundings {
         guard?.state !== 'undone'
       ) {
         for (const { saved } of holders) if (saved.has(entity)) saved.set(entity, new SavedEntity(entity));
-        reportUses(entity, this.noteUse);
+        reportUses(entity, this.recordUse);
         continue;
       }
       for (const { before, isEdit, isInTransaction } of uses.values()) {
@@ -314,7 +314,7 @@ export class SharedEntities implements CallSurroundings {
 }
 
 /** This flush precedes the call's savepoint. So on PostgreSQL its failure aborts the transaction, also if the call's error is caught. */
-function flushBefore({ caller, node }: CallEntities, { failures }: Joined): Promise<void> {
+function flushBefore({ caller, node }: CallEntities, { failures }: JoinedTransaction): Promise<void> {
   return caller.flush().catch((error: unknown) => {
     const label = node?.label ?? 'a locked call';
     failures?.noteFailure(error, { label, statement: { reads: [], writes: 'unknown' } });

@@ -6,7 +6,7 @@ import { SCRIPTS } from '../core/scripts/scripts.generated.js';
 import type { LocalClock } from '../local-clock.js';
 import type { ScriptName, ServerConnection } from '../lock-route.types.js';
 import { InboxWatch } from './inbox-watch.js';
-import type { ServerFacts } from './server-info.js';
+import type { ServerMetadata } from './server-info.js';
 
 /** How long a server that owes replies may be silent (milliseconds). A half-open connection emits no error. */
 const MAX_SILENCE = 2_000;
@@ -39,11 +39,11 @@ export interface ConnectionOwner {
 export class Connection implements ServerConnection {
   readonly clock = new RedisClock();
   /** Whether any command since the handshake got a reply. */
-  hasAnswered = false;
+  hasReplied = false;
   private isEnded = false;
   private isOverdue = false;
   private inboxWatch: InboxWatch | undefined;
-  private unanswered = 0;
+  private pendingReplies = 0;
   private heardAt = 0;
   private silence: NodeJS.Timeout | undefined;
   /** Commands of this turn of the event loop. */
@@ -57,7 +57,7 @@ export class Connection implements ServerConnection {
   private readonly known = new Set<ScriptName>();
 
   constructor(
-    readonly facts: ServerFacts,
+    readonly metadata: ServerMetadata,
     private readonly commands: Redis,
     private readonly inbox: Redis,
     private readonly localClock: LocalClock,
@@ -79,7 +79,7 @@ export class Connection implements ServerConnection {
   }
 
   get isSharded(): boolean {
-    return this.facts.sharded;
+    return this.metadata.sharded;
   }
 
   get isOpen(): boolean {
@@ -99,14 +99,14 @@ export class Connection implements ServerConnection {
     keys: readonly string[],
     args: readonly string[],
     isAsking: boolean,
-    answered: (reply: string | Error) => void,
+    onReply: (reply: string | Error) => void,
   ): void {
     if (isAsking) this.send(this.commands, 'asking', [], () => undefined);
     const { sha, source, keys: count } = SCRIPTS[script];
     const [command, text] = this.known.has(script) ? ['evalsha', sha] : ['eval', source];
     this.known.add(script);
     // Sends only the keys that this script needs, so that it can run when the lock's other key has already moved.
-    this.send(this.commands, command, [text, String(count), ...keys.slice(0, count), ...args], answered);
+    this.send(this.commands, command, [text, String(count), ...keys.slice(0, count), ...args], onReply);
     this.inboxWatch?.checkIfDue();
   }
 
@@ -131,33 +131,33 @@ export class Connection implements ServerConnection {
   }
 
   /** One `WAIT` at a time, which covers all writes before it. While replicas are down, each holds up later commands. */
-  countReplicas(wanted: number, answered: (replicas: number | Error) => void): void {
-    this.uncounted.push(answered);
+  countReplicas(wanted: number, onReply: (replicas: number | Error) => void): void {
+    this.uncounted.push(onReply);
     if (this.isCounting) return;
     this.isCounting = true;
     // At the end of the turn, because commands behind it wait for the replicas.
     this.localClock.afterTurn(() => this.countNow(wanted));
   }
 
-  subscribe(channel: string, isAsking: boolean, answered: (reply: unknown) => void): void {
+  subscribe(channel: string, isAsking: boolean, onReply: (reply: unknown) => void): void {
     // Not by `send()`, which would end the connection: under RESP2, ioredis refuses ASKING on a socket with subscriptions.
     // Redis then redirects this subscription until the slot has moved.
     if (isAsking) (this.inbox.sendCommand(new Command('asking')) as Promise<unknown>).catch(() => undefined);
-    const name = this.facts.sharded ? 'ssubscribe' : 'subscribe';
+    const name = this.metadata.sharded ? 'ssubscribe' : 'subscribe';
     const command = this.send(this.inbox, name, [channel], (reply) => {
       this.subscribing.delete(command);
-      answered(reply);
+      onReply(reply);
     });
     this.subscribing.add(command);
   }
 
   unsubscribe(channel: string): void {
-    this.send(this.inbox, this.facts.sharded ? 'sunsubscribe' : 'unsubscribe', [channel], () => undefined);
+    this.send(this.inbox, this.metadata.sharded ? 'sunsubscribe' : 'unsubscribe', [channel], () => undefined);
   }
 
   /** Tells how many connections of this server listened to the channel. */
-  publish(channel: string, message: string, answered: (listeners: number | Error) => void): void {
-    this.send(this.commands, this.facts.sharded ? 'spublish' : 'publish', [channel, message], answered);
+  publish(channel: string, message: string, onReply: (listeners: number | Error) => void): void {
+    this.send(this.commands, this.metadata.sharded ? 'spublish' : 'publish', [channel, message], onReply);
   }
 
   /** Resolves when the messages that Redis has sent before its last reply have come. On a second socket they can be later. */
@@ -187,13 +187,8 @@ export class Connection implements ServerConnection {
     for (const command of this.subscribing) command.reject(error);
   }
 
-  private send<T>(
-    socket: Redis,
-    name: string,
-    args: string[],
-    answered: (reply: T | Error) => void,
-  ): Command {
-    this.expectAnswer();
+  private send<T>(socket: Redis, name: string, args: string[], onReply: (reply: T | Error) => void): Command {
+    this.expectReply();
     this.cork();
     const command = new Command(name, [], { replyEncoding: 'utf8' });
     // The constructor would flatten and convert these strings, which takes 5 % of a free lock's CPU time.
@@ -204,12 +199,12 @@ export class Connection implements ServerConnection {
     (command.promise as Promise<T>).then(
       (reply) => {
         this.heard();
-        answered(reply);
+        onReply(reply);
       },
       (error: Error) => {
         this.heard();
         if (isFatal(error)) this.end(error);
-        answered(error);
+        onReply(error);
       },
     );
     return command;
@@ -238,28 +233,28 @@ export class Connection implements ServerConnection {
 
   private uncork(stream: Redis['stream']): void {
     // The turn may have blocked the event loop for long. Redis owes no reply before the commands have left.
-    if (this.unanswered <= this.corked) this.heardAt = this.localClock.now();
+    if (this.pendingReplies <= this.corked) this.heardAt = this.localClock.now();
     this.corked = 0;
     stream.uncork();
   }
 
-  private expectAnswer(): void {
-    this.unanswered += 1;
-    if (this.unanswered === 1) this.heardAt = this.localClock.now();
+  private expectReply(): void {
+    this.pendingReplies += 1;
+    if (this.pendingReplies === 1) this.heardAt = this.localClock.now();
     this.silence ??= setTimeout(() => this.checkSilence(), SUSPECT_SILENCE);
   }
 
   private heard(): void {
-    this.unanswered -= 1;
+    this.pendingReplies -= 1;
     this.isOverdue = false;
-    this.hasAnswered = true;
+    this.hasReplied = true;
     this.heardAt = this.localClock.now();
   }
 
   private checkSilence(hasRead = false): void {
     clearTimeout(this.silence);
     this.silence = undefined;
-    if (this.unanswered === 0 || this.isEnded) return;
+    if (this.pendingReplies === 0 || this.isEnded) return;
     const silence = this.localClock.now() - this.heardAt;
     const usual = this.roundTrip + (this.isCounting ? REPLICATION_TIMEOUT : 0);
     const limit = this.isOverdue ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);

@@ -27,15 +27,15 @@ export class InboxWatch {
     const now = this.clock.now();
     if (now < this.checkedAt + CHECK_PAUSE_MS) return;
     this.checkedAt = now;
-    let isAnswered = false;
+    let hasReplied = false;
     // A socket that closes rejects the command.
-    const answered = (): void => {
-      isAnswered = true;
+    const onReply = (): void => {
+      hasReplied = true;
       this.isSilent = false;
     };
-    this.subscribe().then(answered, answered);
+    this.subscribe().then(onReply, onReply);
     const judge = (): void => {
-      if (isAnswered) return;
+      if (hasReplied) return;
       this.isSilent = true;
       this.onSilence();
     };

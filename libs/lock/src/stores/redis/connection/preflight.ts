@@ -4,7 +4,7 @@
  */
 import type { Redis } from 'ioredis';
 import {
-  answerTo,
+  replyTo,
   refusedBy,
   refusedIn,
   tryCommands,
@@ -32,7 +32,7 @@ const COMMANDS: readonly ScriptCommand[] = [
 /** Only a command that is sent again needs it, so locks work without it until a connection breaks. */
 const RARELY_NEEDED = 'ZSCORE';
 
-export interface TrialSettings {
+export interface PreflightSettings {
   /** Keys that no lock uses: on a Cluster one of this node, else keys from all over the range of slots. */
   readonly keys: readonly string[];
   /** The inbox of this process, where one serves all locks. */
@@ -40,7 +40,7 @@ export interface TrialSettings {
   readonly replicas: number;
 }
 
-export interface Verdict {
+export interface PreflightResult {
   /** Whether hand-offs use sharded channels. */
   readonly sharded: boolean;
   /** What no lock works without, so the startup fails: an essential command or channel, or WAIT with `replicas`. */
@@ -59,25 +59,25 @@ export interface Sockets {
 }
 
 /** Tries the commands and channels that locks need, and reports what the server forbids. It leaves no subscription behind. */
-export async function tryServer(
+export async function runPreflight(
   sockets: Sockets,
   sharded: boolean,
-  settings: TrialSettings,
-): Promise<Verdict> {
+  settings: PreflightSettings,
+): Promise<PreflightResult> {
   const { commands } = sockets;
   const [key] = settings.keys;
-  const [answers, waited] = await Promise.all([
+  const [replies, waited] = await Promise.all([
     tryCommands(commands, key === undefined ? ['TIME'] : COMMANDS, key),
-    settings.replicas > 0 && answerTo(commands.wait(0, 1)),
+    settings.replicas > 0 && replyTo(commands.wait(0, 1)),
   ]);
-  const refused = refusedIn(answers, 'command');
+  const refused = refusedIn(replies, 'command');
   const missing = refused.filter((command) => command !== RARELY_NEEDED);
   const doubts: string[] = refused.filter((command) => command === RARELY_NEEDED);
   if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
-  const isKeyRefused = refusedIn(answers, 'key').length > 0;
+  const isKeyRefused = refusedIn(replies, 'key').length > 0;
   if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
   // A node that redirects the key would redirect its channel, too.
-  const keys = answers.get('EVAL') === 0 ? settings.keys : [];
+  const keys = replies.get('EVAL') === 0 ? settings.keys : [];
   const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
   if (channel === undefined) return { sharded, missing, doubts };
 
@@ -115,20 +115,20 @@ async function tryHandOff(
   const [subscribe, publish] = sharded
     ? (['SSUBSCRIBE', 'SPUBLISH'] as const)
     : (['SUBSCRIBE', 'PUBLISH'] as const);
-  const subscribed = await answerTo(sharded ? inbox.ssubscribe(channel) : inbox.subscribe(channel));
+  const subscribed = await replyTo(sharded ? inbox.ssubscribe(channel) : inbox.subscribe(channel));
   const sent = await Promise.all(
     (keys.length > 0 ? keys : [undefined]).map((key) => tryCommands(commands, [publish], key, channel)),
   );
   const isListening = typeof subscribed !== 'string';
-  if (isListening) await answerTo(sharded ? inbox.sunsubscribe(channel) : inbox.unsubscribe(channel));
-  const published = sent.map((answers) => answers.get(publish));
-  const answers = new Map([
+  if (isListening) await replyTo(sharded ? inbox.sunsubscribe(channel) : inbox.unsubscribe(channel));
+  const published = sent.map((replies) => replies.get(publish));
+  const replies = new Map([
     [subscribe, isListening ? 0 : subscribed],
     [publish, published[0] ?? 0],
   ]);
   return {
-    refused: refusedIn(answers, 'command'),
-    isChannelRefused: refusedIn(answers, 'channel').length > 0,
-    isLost: isListening && published.some((answer) => answer === 0 || /slot|non local/i.test(String(answer))),
+    refused: refusedIn(replies, 'command'),
+    isChannelRefused: refusedIn(replies, 'channel').length > 0,
+    isLost: isListening && published.some((reply) => reply === 0 || /slot|non local/i.test(String(reply))),
   };
 }

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { fieldsOf, type ServerInfo } from '../../redis-server/evictions.js';
-import { answerTo, isErrorReply, refusedBy } from '../../redis-server/refusals.js';
+import { replyTo, isErrorReply, refusedBy } from '../../redis-server/refusals.js';
 
 /** How long one handshake waits for a server that loads its data. */
 const MAX_LOADING_WAIT_MS = 1_000;
@@ -12,7 +12,7 @@ const MAX_LOADING_WAIT_MS = 1_000;
 const LOADING_POLL_MS = 25;
 
 /** What a server says about itself at the handshake. */
-export interface ServerFacts {
+export interface ServerMetadata {
   /** Empty where INFO is forbidden. */
   readonly info: ServerInfo;
   /** Changes with every start of the server. Undefined where INFO is forbidden. */
@@ -37,7 +37,7 @@ export interface ServerFacts {
  *
  * @throws {LockConfigurationError} the server can't keep a lock: it is too old.
  */
-export async function askServer(connection: Redis): Promise<ServerFacts> {
+export async function queryServer(connection: Redis): Promise<ServerMetadata> {
   // ioredis 5 has no such field. HELLO names the version in use, because without one Dragonfly switches to RESP2.
   const { protocol } =
     (connection as { readonly condition?: { readonly protocol?: number } }).condition ?? {};
@@ -97,15 +97,15 @@ function refuseUnfit(fields: ServerInfo): void {
  */
 export async function awaitData(connection: Redis): Promise<boolean> {
   const endsAt = performance.now() + MAX_LOADING_WAIT_MS;
-  while (saysLoading(await answerTo(connection.eval('return 0', 0)))) {
+  while (saysLoading(await replyTo(connection.eval('return 0', 0)))) {
     if (performance.now() >= endsAt) return false;
     await sleep(LOADING_POLL_MS);
   }
   return true;
 }
 
-export function saysLoading(answer: unknown): boolean {
-  return String(answer).startsWith('LOADING');
+export function saysLoading(reply: unknown): boolean {
+  return String(reply).startsWith('LOADING');
 }
 
 export function isReplica(info: ServerInfo): boolean {

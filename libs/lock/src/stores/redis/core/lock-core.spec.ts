@@ -67,8 +67,8 @@ class Scene {
   takeSent(): string[] {
     return this.sent
       .splice(0)
-      .map(({ args: [wishes = '', , releases, cancels] }) =>
-        [wishes.slice(32), releases, cancels].join(' ').trim(),
+      .map(({ args: [requests = '', , releases, cancels] }) =>
+        [requests.slice(32), releases, cancels].join(' ').trim(),
       );
   }
 

@@ -9,7 +9,7 @@ import { ServerStart } from './server-start.js';
 /**
  * Which starts of Redis begin a grace period. An empty Redis can't tell whether it is new, or has forgotten held locks.
  * - `seen`: a restart that this process saw.
- * - `young`: those, and a start before the first connection, until Redis has run for {@link YOUTH_MS}. It is the default of
+ * - `young`: those, and a start before the first connection, until Redis has run for {@link RECENT_START_MS}. It is the default of
  *   `redisLock()`, and no value of its option.
  * - `always`: every start, for a whole grace period.
  */
@@ -19,7 +19,7 @@ export type AfterRestart = 'seen' | 'young' | 'always';
  * The default `ttl`. Holders with a longer one need no more, because they reclaim their locks as soon as they have reconnected. The
  * limit lets an application wait at startup until no call meets a grace period.
  */
-export const YOUTH_MS = 10_000;
+export const RECENT_START_MS = 10_000;
 
 /** What a server tells at a handshake. Times are milliseconds of its clock. */
 export interface Handshake {
@@ -38,7 +38,7 @@ export class RestartWatch {
 
   constructor(
     private readonly afterRestart: AfterRestart,
-    private readonly youth = YOUTH_MS,
+    private readonly youth = RECENT_START_MS,
   ) {}
 
   /** Takes a handshake, and the local time after it. */

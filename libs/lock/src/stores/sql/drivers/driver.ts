@@ -71,7 +71,7 @@ export function failureIn({ failures }: SqlDriver, error: unknown): SqlFailure |
 }
 
 /** @throws {LockConfigurationError} the package is not installed. */
-export function loaded<Package>(
+export function requirePackage<Package>(
   name: OptionalPackage,
   load: () => { readonly exports?: unknown; readonly cause?: unknown },
 ): Package {

@@ -9,7 +9,13 @@ import {
   OUT_OF_RANGE,
 } from '../../../sql/mysql-family/mysql-lease-table.js';
 import { DEADLOCK, OLD_SNAPSHOT, seconds } from '../../../sql/mysql-family/mysql-family.js';
-import { type DriverSource, KEEP_ALIVE_MS, loaded, type SqlDriver, type SqlResult } from './driver.js';
+import {
+  type DriverSource,
+  KEEP_ALIVE_MS,
+  requirePackage,
+  type SqlDriver,
+  type SqlResult,
+} from './driver.js';
 import { loadMysql2 } from './packages.cjs';
 
 /** What is used of the package. Its types lack this constructor, and the socket. */
@@ -66,7 +72,7 @@ export function isMysqlPool(pool: object): boolean {
 
 /** @throws {LockConfigurationError} the package is not installed. */
 export function mysqlDriver(source: DriverSource): SqlDriver {
-  const mysql = loaded<Mysql2>('mysql2', loadMysql2);
+  const mysql = requirePackage<Mysql2>('mysql2', loadMysql2);
   // Read for each connection, because the password may be renewed.
   const readSource = (): MysqlPool => {
     const { pool } = source;
@@ -97,10 +103,10 @@ export function mysqlDriver(source: DriverSource): SqlDriver {
       const run = (statement: string): Promise<SqlResult> =>
         new Promise((resolve, reject) => {
           const checksItself = canCheckInside && statement.includes(IS_WRITABLE);
-          connection.query(checksItself ? statement : betweenChecks(statement), (error, answer) =>
+          connection.query(checksItself ? statement : betweenChecks(statement), (error, response) =>
             error
               ? reject(explained(error))
-              : resolve(resultOf(checksItself ? answer : (answer as unknown[])[1])),
+              : resolve(resultOf(checksItself ? response : (response as unknown[])[1])),
           );
         });
       const open = async (): Promise<void> => {

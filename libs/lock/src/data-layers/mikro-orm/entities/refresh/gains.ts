@@ -12,20 +12,34 @@ import {
   type Data,
   type Hint,
 } from '../../private-members.js';
-import { columnsOf, groupBy, isLoaded, propertyOf, unloadedOf, write } from '../entity-state.js';
-import { askedOf, columnsBelow, copyOf, noteOf, type Columns, type LoadOptions } from './loads.js';
+import {
+  columnsOf,
+  groupBy,
+  isLoaded,
+  propertyOf,
+  unloadedPropertiesOf,
+  writeProperty,
+} from '../entity-state.js';
+import {
+  requestedColumnsOf,
+  columnsBelow,
+  copyCondition,
+  loadRecordOf,
+  type Columns,
+  type LoadOptions,
+} from './loads.js';
 import { isPopulated, pathsOf, type Relation } from './relations.js';
 import { chunksOf } from './rows.js';
 
 /** The entities that another writer has added to one relation. */
-export interface Gain {
+export interface AddedTargets {
   readonly relation: Relation;
   readonly targets: readonly object[];
   /** An entity that the relation had before. It shows what the caller has loaded of each. */
   readonly model: object | undefined;
 }
 
-export async function loadGains(em: EntityManager, gains: readonly Gain[]): Promise<void> {
+export async function loadAddedTargets(em: EntityManager, gains: readonly AddedTargets[]): Promise<void> {
   const groups = groupBy(gains, sourceOf)
     .flatMap((group) => groupBy(group, ({ relation }) => relation.property))
     .flatMap((group) => groupBy(group, ({ relation }) => relation.schema));
@@ -45,17 +59,17 @@ export async function loadGains(em: EntityManager, gains: readonly Gain[]): Prom
 }
 
 /** The load that has chosen the columns: that of the relation, or that of its earlier target. */
-function sourceOf({ relation, model }: Gain): Columns {
-  return (!isPopulated(relation) && model && askedOf(model)) || relation.load;
+function sourceOf({ relation, model }: AddedTargets): Columns {
+  return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;
 }
 
-function chosenColumnsOf(gain: Gain, model: object | undefined): Columns {
+function chosenColumnsOf(gain: AddedTargets, model: object | undefined): Columns {
   const { property, load } = gain.relation;
   const source = sourceOf(gain);
   const { fields, exclude = [] } = source === load ? columnsBelow(load, property.name) : source;
   return fields
     ? { fields: [...fields, ...(String(property.kind) === '1:m' ? [property.mappedBy] : [])] }
-    : { exclude: [...exclude, ...(model ? unloadedOf(model) : [])] };
+    : { exclude: [...exclude, ...(model ? unloadedPropertiesOf(model) : [])] };
 }
 
 async function loadColumns(
@@ -80,7 +94,7 @@ async function loadColumns(
   // MikroORM 6 selects formulas in spite of `exclude`.
   for (const each of property.targetMeta?.props ?? [])
     if (each.formula && exclude?.includes(each.name))
-      for (const target of references) write(target, each, undefined);
+      for (const target of references) writeProperty(target, each, undefined);
 }
 
 /** Repeats what the load of a relation has populated below it. */
@@ -98,7 +112,7 @@ async function populateBelow(
 
 /** Repeats what the caller has populated of an earlier target in later queries. */
 async function populateLike(em: EntityManager, targets: readonly object[], model: object): Promise<void> {
-  const loads = metaOf(model).props.flatMap(({ name }) => noteOf(model, name)?.load ?? []);
+  const loads = metaOf(model).props.flatMap(({ name }) => loadRecordOf(model, name)?.load ?? []);
   for (const { hint, where, orderBy, filters, schema, fields, exclude, isUnknown } of loads)
     if (!isUnknown) await populate(em, targets, [hint], { where, orderBy, filters, schema, fields, exclude });
 }
@@ -118,7 +132,7 @@ async function populate(
       await em.populate(
         group,
         paths as never,
-        { ...copyOf(options), ...READ, schema: schemaOf(group[0]) ?? options.schema } as never,
+        { ...copyCondition(options), ...READ, schema: schemaOf(group[0]) ?? options.schema } as never,
       );
   }
 }
@@ -139,7 +153,7 @@ async function loadMissing(
     return fields ? fields.includes('*') || fields.some(overlaps) : !exclude.some(overlaps);
   };
   const missingOf = (target: object): string[] => {
-    const unloaded = unloadedOf(target);
+    const unloaded = unloadedPropertiesOf(target);
     const pathOf = (name: string): string => {
       const embedded = propertyOf(target, name)?.embedded;
       return embedded ? `${pathOf(embedded[0])}.${embedded[1]}` : name;

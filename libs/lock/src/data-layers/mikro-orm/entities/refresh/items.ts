@@ -4,29 +4,37 @@
  */
 import { wrap, type Collection, type EntityManager } from '@mikro-orm/core';
 import { isManaged, metaOf, nameOf, schemaOf } from '../../private-members.js';
-import { collectionsOf, fill, flushed, isNew, rowOf, targetOf, unloadedOf } from '../entity-state.js';
-import type { Merge } from '../merge.js';
-import type { Gain } from './gains.js';
-import { noteOf } from './loads.js';
+import {
+  collectionsOf,
+  fillCollection,
+  flushed,
+  isNew,
+  rowKeyOf,
+  targetOf,
+  unloadedPropertiesOf,
+} from '../entity-state.js';
+import type { EntityMerger } from '../merge.js';
+import type { AddedTargets } from './gains.js';
+import { loadRecordOf } from './loads.js';
 import { areComplete, groupsOf, readTargets, relationOf, type Relation } from './relations.js';
-import type { Rows } from './rows.js';
+import type { ChangedRowFinder } from './rows.js';
 
-export class Items {
+export class CollectionRefresh {
   /** Per loaded collection, whether the caller has chosen its items with a condition. */
   readonly isChosen = new Map<Collection<object>, boolean>();
   /** The collections that may lack another writer's items, because their load can't be repeated. */
   readonly incomplete = new Set<Collection<object>>();
-  readonly gains: Gain[] = [];
+  readonly gains: AddedTargets[] = [];
 
   /** @param hasChanged - whether another writer has changed or deleted the row of an item */
   constructor(
     private readonly em: EntityManager,
-    private readonly merge: Merge,
+    private readonly merge: EntityMerger,
     private readonly hasChanged: (item: object) => boolean,
     private readonly quietly: <T>(work: () => T) => T,
   ) {}
 
-  async refresh(rows: Rows): Promise<void> {
+  async refresh(rows: ChangedRowFinder): Promise<void> {
     const { em, quietly } = this;
     const collections = quietly(() => [...rows.found.keys()].flatMap(collectionsOf));
     for (const collection of collections) this.isChosen.set(collection, false);
@@ -43,18 +51,26 @@ export class Items {
    * Per collection, the items that stay though the condition of its load doesn't find them. The request itself has added or changed
    * those, and the database still has them in the relation.
    */
-  private async unmatchedOf(group: readonly Relation[], rows: Rows): Promise<readonly (readonly object[])[]> {
+  private async unmatchedOf(
+    group: readonly Relation[],
+    rows: ChangedRowFinder,
+  ): Promise<readonly (readonly object[])[]> {
     const [{ property }] = group;
     const unmatched = this.quietly(() =>
       group.map(({ owner, twins, load }) => {
-        const [now, atLoad] = [new Set(twins.map(rowOf)), new Set(noteOf(owner, property.name)?.found)];
+        const [now, atLoad] = [
+          new Set(twins.map(rowKeyOf)),
+          new Set(loadRecordOf(owner, property.name)?.found),
+        ];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
         // Another writer has changed a column that its object lacks, or another row that the condition names.
         const isChangedUnseen = (item: object): boolean =>
-          atLoad.has(item) && !flushed.has(item) && (load.where !== undefined || unloadedOf(item).length > 0);
+          atLoad.has(item) &&
+          !flushed.has(item) &&
+          (load.where !== undefined || unloadedPropertiesOf(item).length > 0);
         return [...knownItemsOf(collection)].filter(
           (item) =>
-            !now.has(rowOf(item)) && isManaged(item) && !this.hasChanged(item) && !isChangedUnseen(item),
+            !now.has(rowKeyOf(item)) && isManaged(item) && !this.hasChanged(item) && !isChangedUnseen(item),
         );
       }),
     );
@@ -65,8 +81,8 @@ export class Items {
     if (group.every(({ owner }, index) => unmatched[index].every((item) => pointsAt(owner, item))))
       return unmatched;
     await readTargets(this.em, whole, rows.found);
-    const linked = whole.map(({ twins }) => new Set(twins.map(rowOf)));
-    return unmatched.map((items, index) => items.filter((item) => linked[index].has(rowOf(item))));
+    const linked = whole.map(({ twins }) => new Set(twins.map(rowKeyOf)));
+    return unmatched.map((items, index) => items.filter((item) => linked[index].has(rowKeyOf(item))));
   }
 
   private takeItems(relation: Relation, unmatched: readonly object[]): void {
@@ -111,7 +127,7 @@ export class Items {
    * Returns a function that takes out what later loads have added. MikroORM adds each entity that it loads to the other side of its
    * relations, without regard to the condition of that collection. What a parallel task has added stays.
    */
-  save(): (merge: Merge) => void {
+  save(): (merge: EntityMerger) => void {
     const saved = [...this.isChosen.keys()].map((collection) => ({
       collection,
       items: new Set(collection.getItems(false)),
@@ -125,7 +141,7 @@ export class Items {
           collection.getItems(false).every((item) => items.has(item));
         if (isAsSaved()) continue;
         merge.takeItems(collection, String(collection.property.kind) === '1:m' ? [...items] : snapshot);
-        if (isAsSaved()) fill(collection, [...items], snapshot, isDirty);
+        if (isAsSaved()) fillCollection(collection, [...items], snapshot, isDirty);
       }
     };
   }

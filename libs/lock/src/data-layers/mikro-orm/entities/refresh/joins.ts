@@ -8,10 +8,10 @@ import { inspect } from 'node:util';
 import { Utils } from '@mikro-orm/core';
 import { queryOf, type Data, type Join, type Query } from '../../private-members.js';
 import { isInline } from '../entity-state.js';
-import { copyOf, isBlank, isRequired, noteTree } from './loads.js';
+import { copyCondition, isBlank, isRequired, recordHintTree } from './loads.js';
 
 /** Records the joins of a query builder. Call this before the query runs, because MikroORM then rewrites the conditions. */
-export function noteJoins(builder: {
+export function recordJoins(builder: {
   getQuery(): string;
 }): ((entities: readonly object[]) => void) | undefined {
   const query = queryOf(builder);
@@ -32,7 +32,7 @@ export function noteJoins(builder: {
       const missing = columns.filter(({ fieldNames = [] }) => !words.has(`${alias}__${fieldNames[0]}`));
       return missing.some(({ primary }) => primary) ? [] : missing.map(({ name }) => `${path}.${name}`);
     });
-    noteTree(entities, hints, (hint, path) => {
+    recordHintTree(entities, hints, (hint, path) => {
       const conditions = joins.filter((each) => each.path === path).map(({ where }) => where);
       const [own, ...others] = conditions.filter((each) => !isBlank(each));
       const isUnknown = conditions.length === 0 || conditions.includes(undefined) || others.length > 0;
@@ -76,7 +76,7 @@ function conditionOf(join: Join, condition: object): Data | undefined {
       return inner.includes(undefined) ? undefined : [key, inner];
     }
     const column = join.prop.targetMeta?.props.find(({ name }) => key === `${join.alias}.${name}`);
-    return column && !column.customType && isPlain(value) ? [column.name, copyOf(value)] : undefined;
+    return column && !column.customType && isPlain(value) ? [column.name, copyCondition(value)] : undefined;
   });
   return parts.every((each) => each !== undefined) ? Object.fromEntries(parts) : undefined;
 }

@@ -7,7 +7,7 @@ import { LockConfigurationError } from '../../../../contracts/lock-error.js';
 import { metaOf, type Data } from '../../private-members.js';
 import { guardReads } from '../accessors.js';
 import { dataOf, differences, ownerOf } from '../entity-state.js';
-import { noteOf } from './loads.js';
+import { loadRecordOf } from './loads.js';
 import type { SavedProperty } from '../saved-entity.js';
 
 /** What follows the name of the property in each error. */
@@ -34,12 +34,12 @@ const REASONS = {
 
 type Reason = keyof typeof REASONS;
 
-export function refusalOf(entity: object, name: string, reason: Reason): Error {
+export function outdatedValueError(entity: object, name: string, reason: Reason): Error {
   return new LockConfigurationError(`${metaOf(entity).className}.${name} ${REASONS[reason]}`);
 }
 
 /** The outdated values of one call, which its method must not change. */
-export class Outdated {
+export class OutdatedValues {
   /** What the method must not change, with the values of the last flush. */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
 
@@ -56,7 +56,7 @@ export class Outdated {
       const key = differences(this.em, entity, data, dataOf(this.em, entity)).find(
         (each) => keys?.includes(each) ?? true,
       );
-      if (key !== undefined) throw refusalOf(entity, ownerOf(entity, key), reason);
+      if (key !== undefined) throw outdatedValueError(entity, ownerOf(entity, key), reason);
     }
   }
 
@@ -79,9 +79,10 @@ export function guardIncomplete(
       owner,
       property: { name },
     } = collection;
-    const note = noteOf(owner, name);
+    const record = loadRecordOf(owner, name);
     return guardReads(collection, () => {
-      if (isMethod() && noteOf(owner, name) === note) throw refusalOf(owner, name, 'incomplete');
+      if (isMethod() && loadRecordOf(owner, name) === record)
+        throw outdatedValueError(owner, name, 'incomplete');
     });
   });
 }
@@ -91,7 +92,7 @@ const replaced = new WeakMap<object, readonly SavedProperty[]>();
 /** Until then, a flush pays nothing. */
 let hasReplaced = false;
 
-export function noteReplaced(before: SavedProperty): void {
+export function recordReplaced(before: SavedProperty): void {
   if (!before.isReplacedObject) return;
   replaced.set(before.entity, [...(replaced.get(before.entity) ?? []), before]);
   hasReplaced = true;
@@ -109,6 +110,6 @@ export function checkReplaced(entities: Iterable<object>): void {
     const changed = replaced.get(entity)?.find((each) => each.hasChangedInside);
     if (changed === undefined) continue;
     changed.restoreInside();
-    throw refusalOf(entity, changed.property.name, 'replaced');
+    throw outdatedValueError(entity, changed.property.name, 'replaced');
   }
 }

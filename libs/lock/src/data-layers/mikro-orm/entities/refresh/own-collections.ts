@@ -5,7 +5,7 @@
  */
 import { Utils, type Collection, type EntityManager } from '@mikro-orm/core';
 import { loaderOf } from '../../private-members.js';
-import { isPartial, newCollection, write } from '../entity-state.js';
+import { isPartial, newCollection, writeProperty } from '../entity-state.js';
 import { partFor } from './loads.js';
 
 /** The options with which MikroORM populates the result of a query. */
@@ -60,7 +60,7 @@ export class OwnCollections {
   /** Gives the entities the collections of the caller back, and returns those. They lack what the method has changed. */
   putBack(): readonly Collection<object>[] {
     this.isOver = true;
-    for (const collection of this.replaced) write(collection.owner, collection.property, collection);
+    for (const collection of this.replaced) writeProperty(collection.owner, collection.property, collection);
     return this.replaced;
   }
 }

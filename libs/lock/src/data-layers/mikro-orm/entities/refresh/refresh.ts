@@ -11,41 +11,41 @@
  */
 import { EventType, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { loadedNamesOf, metaOf } from '../../private-members.js';
-import { hasCheckedVersion, noteNewerVersion } from '../checked-versions.js';
+import { hasCheckedVersion, recordNewerVersion } from '../checked-versions.js';
 import {
   changedKeysOf,
   isLoaded,
   isNew,
   ownerOf,
   propertiesOf,
-  storedOf,
+  storedValuesOf,
   targetOf,
   targetsOf,
   versionsOf,
-  write,
+  writeProperty,
 } from '../entity-state.js';
-import { loadGains, type Gain } from './gains.js';
-import { Items } from './items.js';
-import { noteOf } from './loads.js';
-import { Merge } from '../merge.js';
-import { noteReplaced, Outdated } from './outdated.js';
+import { loadAddedTargets, type AddedTargets } from './gains.js';
+import { CollectionRefresh } from './items.js';
+import { loadRecordOf } from './loads.js';
+import { EntityMerger } from '../merge.js';
+import { recordReplaced, OutdatedValues } from './outdated.js';
 import { groupsOf, readTargets, relationOf, type Relation } from './relations.js';
-import { Rows, type ChangedRow } from './rows.js';
+import { ChangedRowFinder, type ChangedRow } from './rows.js';
 import { SavedProperty } from '../saved-entity.js';
 
-export class Refresh {
+export class EntityRefresh {
   /** The entities whose rows were deleted. */
   readonly gone = new Set<object>();
   /** The entities whose rows another writer has changed, with the properties that they have got. */
   readonly overtaken = new Map<object, readonly SavedProperty[]>();
-  readonly outdated: Outdated;
-  readonly items: Items;
+  readonly outdated: OutdatedValues;
+  readonly items: CollectionRefresh;
   /** The changed entities that the active filters leave out. */
   private hidden: readonly object[] = [];
   /** Values that only the method gets, before and after the refresh. */
   private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
-  private readonly gains: Gain[] = [];
-  private readonly merge: Merge;
+  private readonly gains: AddedTargets[] = [];
+  private readonly merge: EntityMerger;
 
   /**
    * @param em - that of the call, with the entities of its caller
@@ -56,9 +56,9 @@ export class Refresh {
     private readonly isRemoved: (entity: object) => boolean,
     private readonly quietly: <T>(work: () => T) => T,
   ) {
-    this.outdated = new Outdated(em);
-    this.merge = new Merge(em, isRemoved);
-    this.items = new Items(
+    this.outdated = new OutdatedValues(em);
+    this.merge = new EntityMerger(em, isRemoved);
+    this.items = new CollectionRefresh(
       em,
       this.merge,
       (item) => this.gone.has(item) || this.overtaken.has(item),
@@ -69,7 +69,7 @@ export class Refresh {
   async run(all: readonly object[]): Promise<void> {
     const { em, quietly } = this;
     const entities = all.filter((entity) => isLoaded(entity) && !isNew(entity));
-    const rows = quietly(() => new Rows(em, entities));
+    const rows = quietly(() => new ChangedRowFinder(em, entities));
     await rows.read();
     for (const entity of entities) if (!rows.found.has(entity)) quietly(() => this.forget(entity));
     const changes = await this.withoutFiltered(
@@ -83,8 +83,8 @@ export class Refresh {
     const gains = [...this.gains, ...this.items.gains];
     if (gains.length > 0) {
       const dropAdded = quietly(() => this.items.save());
-      await loadGains(em, gains);
-      quietly(() => dropAdded(new Merge(em, this.isRemoved)));
+      await loadAddedTargets(em, gains);
+      quietly(() => dropAdded(new EntityMerger(em, this.isRemoved)));
     }
     this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
     // A read by id then queries the database, which applies the filters.
@@ -110,14 +110,14 @@ export class Refresh {
   }
 
   /** Empties each optional relation whose target another writer has hidden from the filters of its load, as by a soft delete. */
-  private async emptyHidden(rows: Rows): Promise<void> {
+  private async emptyHidden(rows: ChangedRowFinder): Promise<void> {
     const relations: Relation[] = [];
     for (const entity of rows.found.keys()) {
       for (const property of metaOf(entity).relations) {
-        const note = property.nullable === true ? noteOf(entity, property.name) : undefined;
+        const record = property.nullable === true ? loadRecordOf(entity, property.name) : undefined;
         const target =
-          note?.load.hint.filter === true ? targetOf(Reflect.get(entity, property.name)) : undefined;
-        if (target && this.overtaken.has(target) && note?.found?.[0] === target)
+          record?.load.hint.filter === true ? targetOf(Reflect.get(entity, property.name)) : undefined;
+        if (target && this.overtaken.has(target) && record?.found?.[0] === target)
           relations.push(relationOf(entity, property));
       }
     }
@@ -142,11 +142,14 @@ export class Refresh {
   }
 
   /** A filter empties a relation in the object, though the row has the key. Such a relation stays empty, or becomes so. */
-  private async withoutFiltered(changes: readonly ChangedRow[], rows: Rows): Promise<readonly ChangedRow[]> {
+  private async withoutFiltered(
+    changes: readonly ChangedRow[],
+    rows: ChangedRowFinder,
+  ): Promise<readonly ChangedRow[]> {
     const byEntity = new Map(changes.map((change) => [change.entity, change]));
     const relations = changes.flatMap(({ entity, columns, twin }) =>
       columns
-        .filter(({ name }) => noteOf(entity, name) && targetOf(Reflect.get(twin, name)))
+        .filter(({ name }) => loadRecordOf(entity, name) && targetOf(Reflect.get(twin, name)))
         .map((column) => relationOf(entity, column)),
     );
     for (const group of groupsOf(relations)) await readTargets(this.em, group, rows.found);
@@ -172,7 +175,7 @@ export class Refresh {
     // With its old version, the flush of the caller's changes fails as it must.
     const keepsVersion = merge.changesOf(entity).length > 0;
     const checked = hasCheckedVersion(entity) ? metaOf(entity).versionProperty : undefined;
-    if (checked !== undefined) noteNewerVersion(entity, twin);
+    if (checked !== undefined) recordNewerVersion(entity, twin);
     const taken: SavedProperty[] = [];
     for (const property of propertiesOf(entity)) {
       const { name } = property;
@@ -185,7 +188,7 @@ export class Refresh {
       );
       merge.adopt(targetsOf(twin, name));
       merge.takeValues(entity, twin, [property]);
-      const [after, load] = [new SavedProperty(entity, property), noteOf(entity, name)?.load];
+      const [after, load] = [new SavedProperty(entity, property), loadRecordOf(entity, name)?.load];
       taken.push(after);
       for (const relation of relationsInside(entity, property)) {
         const loaded = new Map(inside).get(relation.property);
@@ -196,7 +199,7 @@ export class Refresh {
             model: loaded,
           });
       }
-      noteReplaced(before);
+      recordReplaced(before);
       // A new version would defeat the caller's optimistic lock, and an unknown condition may have emptied the relation.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))
         this.lent.push([before, after]);
@@ -218,8 +221,8 @@ export class Refresh {
 
 /** As MikroORM does for a filtered target: the next flush leaves the key in the row. */
 function setEmpty(entity: object, property: EntityProperty): void {
-  write(entity, property, null);
-  storedOf(entity)[property.name] = null;
+  writeProperty(entity, property, null);
+  storedValuesOf(entity)[property.name] = null;
 }
 
 /** The relations of the embeddables in a property. */

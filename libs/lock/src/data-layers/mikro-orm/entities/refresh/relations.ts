@@ -9,8 +9,8 @@ import {
   type Data,
   type Hint,
 } from '../../private-members.js';
-import { groupBy, isLoaded, targetKeysOf, targetsOf, unloadedOf } from '../entity-state.js';
-import { copyOf, isBlank, isRequired, noteOf, type Load } from './loads.js';
+import { groupBy, isLoaded, targetKeysOf, targetsOf, unloadedPropertiesOf } from '../entity-state.js';
+import { copyCondition, isBlank, isRequired, loadRecordOf, type Load } from './loads.js';
 import { chunksOf, keyOf, readerOf, twinOf } from './rows.js';
 import { schemaOfRelation } from './schemas.js';
 
@@ -30,7 +30,7 @@ export function relationOf(owner: object, property: EntityProperty): Relation {
     owner,
     property,
     schema: schemaOfRelation(owner, property.name),
-    load: noteOf(owner, property.name)?.load ?? PLAIN,
+    load: loadRecordOf(owner, property.name)?.load ?? PLAIN,
     twins: [],
   };
 }
@@ -105,7 +105,7 @@ export async function readTargets(
         populateOrderBy: orderBy,
       };
       await reader.find<object>(nameOf(metaOf(first)), owners, {
-        ...copyOf(joined),
+        ...copyCondition(joined),
         strategy: 'joined',
         disableIdentityMap: false,
         schema: schemaOf(first) ?? schema,
@@ -116,7 +116,7 @@ export async function readTargets(
       nameOf(metaOf(first)),
       owners,
       [{ field: name }] as never,
-      { ...copyOf(options), fields, lookup: false, populateWhere: 'all' } as never,
+      { ...copyCondition(options), fields, lookup: false, populateWhere: 'all' } as never,
     );
   } catch (error) {
     // A filter throws without its arguments.
@@ -148,7 +148,7 @@ export async function areComplete(
     String(kind) !== '1:m' ||
     !targetMeta ||
     all.length < MIN_ITEMS_TO_COUNT ||
-    unloadedOf(all[0]).length > 0
+    unloadedPropertiesOf(all[0]).length > 0
   )
     return false;
   const keys = group.map(({ owner }) => keyOf(owner));

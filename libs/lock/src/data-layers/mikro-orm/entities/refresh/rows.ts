@@ -14,12 +14,12 @@ import {
   flushed,
   groupBy,
   mayBePartlyNull,
-  storedOf,
+  storedValuesOf,
   targetOf,
-  unloadedOf,
+  unloadedPropertiesOf,
 } from '../entity-state.js';
 import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../values.js';
-import { refusalOf } from './outdated.js';
+import { outdatedValueError } from './outdated.js';
 import { schemaOfRow } from './schemas.js';
 
 /** A row that differs from what its entity has read. */
@@ -43,7 +43,7 @@ export function chunksOf<T>(items: readonly T[]): T[][] {
   );
 }
 
-export class Rows {
+export class ChangedRowFinder {
   /** The row of each entity that still has one. */
   readonly found = new Map<object, Data>();
   private readonly groups: (readonly [readonly object[], readonly EntityProperty[]])[] = [];
@@ -73,10 +73,10 @@ export class Rows {
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
-    if (mayBePartlyNull(column)) return !unloadedOf(entity).includes(column.name);
+    if (mayBePartlyNull(column)) return !unloadedPropertiesOf(entity).includes(column.name);
     // A join lists each formula as loaded, also if it has chosen other columns.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
-      return !column.formula || unloadedOf(entity).length === 0;
+      return !column.formula || unloadedPropertiesOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
     return flushed.get(entity) === 'inserted' && isComputed === false;
   }
@@ -106,9 +106,9 @@ export class Rows {
     for (const entity of entities) {
       const row = this.found.get(entity) ?? others?.get(hashOf(keyOf(entity)));
       const isKnown = loadedNamesOf(entity).has(name) || flushed.get(entity) === 'inserted';
-      const [before, now] = [storedOf(entity)[name], row?.[name]];
+      const [before, now] = [storedValuesOf(entity)[name], row?.[name]];
       if (isKnown && now !== undefined && classes[hashOf(before)] !== classes[hashOf(now)])
-        throw refusalOf(entity, name, 'otherClass');
+        throw outdatedValueError(entity, name, 'otherClass');
     }
   }
 
@@ -183,16 +183,16 @@ export class Rows {
     em = this.em,
   ): Promise<readonly object[]> {
     const hidden: object[] = [];
-    for (const asked of groupBy(entities, metaOf)
+    for (const batch of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
       // A filter throws without its arguments. The caller then passes them to each query, which always goes to the database.
       const condition = await em
-        .applyFilters(nameOf(metaOf(asked[0])), {}, filters as never, 'read')
+        .applyFilters(nameOf(metaOf(batch[0])), {}, filters as never, 'read')
         .catch(() => undefined);
       if (Reflect.ownKeys(condition ?? {}).length === 0) continue;
-      const rows = await this.select(asked, [], condition);
-      hidden.push(...asked.filter((entity) => !rows.has(hashOf(keyOf(entity)))));
+      const rows = await this.select(batch, [], condition);
+      hidden.push(...batch.filter((entity) => !rows.has(hashOf(keyOf(entity)))));
     }
     return hidden;
   }
@@ -202,7 +202,7 @@ export class Rows {
 function knownValueOf(entity: object, column: EntityProperty): unknown {
   const { name, version, persist, generated, mappedBy, embedded } = column;
   if (embedded !== undefined || !(version || persist === false || generated || mappedBy))
-    return storedOf(entity)[name];
+    return storedValuesOf(entity)[name];
   const own: unknown = Reflect.get(entity, name);
   const [value, target] = [own instanceof ScalarReference ? (own.unwrap() as unknown) : own, targetOf(own)];
   if (target !== undefined) return keyOf(target);

@@ -5,7 +5,7 @@
  */
 import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
 import { targetsOf } from '../entity-state.js';
-import { namedSchemaOf, noteOf } from './loads.js';
+import { namedSchemaOf, loadRecordOf } from './loads.js';
 
 export function schemaOfRelation(owner: object, name: string): string | undefined {
   return knownSchemaOf(owner, name) ?? namedSchemaOf(owner);
@@ -21,11 +21,11 @@ export function schemaOfRow(entity: object): string | undefined {
 }
 
 function knownSchemaOf(owner: object, name: string): string | undefined {
-  const note = noteOf(owner, name);
-  const [first] = note?.found ?? [];
+  const record = loadRecordOf(owner, name);
+  const [first] = record?.found ?? [];
   return (
     (first && schemaOf(first)) ??
-    note?.load.schema ??
+    record?.load.schema ??
     [owner, ...targetsOf(owner, name)].map(schemaOf).find(Boolean)
   );
 }
