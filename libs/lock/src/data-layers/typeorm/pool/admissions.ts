@@ -1,24 +1,24 @@
-/** Lets a waiting call in. */
+/** Wakes a waiting call, and lets it take a connection. */
 type Admit = () => void;
 
 interface Waiter {
   readonly admit: Admit;
   /** When the call began to wait for its lock, by `performance.now()`. */
   readonly arrivedAt: number;
-  /** Its position in the heap. */
+  /** The waiter's position in the heap. */
   index: number;
 }
 
 /**
- * Calls that wait for room in the pool.
+ * The queue of calls that wait until they may take a connection from the pool.
  *
- * The calls of one key come here one after another. If each had to pass the whole queue, they would run out of time. So every second
- * admission goes to the call that began to wait for its lock first. The others go to the head of the queue, so that a backlog of hot
- * keys starves no other key.
+ * The calls for one key arrive here one after another, because each first waits for the call before it. If each of them had to pass this
+ * whole queue, the later ones would time out. So every second admission goes to the call that has waited longest for its lock. The other
+ * admissions go to the head of the queue, so that a backlog of hot keys starves no other key.
  */
 export class Admissions {
   private readonly waiters = new Map<Admit, Waiter>();
-  /** Goes on from the last head of the queue. A new iterator would have to skip all deleted entries. */
+  /** Yields the head of the queue. The iterator is kept, because a new one would have to skip all deleted entries of the map. */
   private heads: Iterator<Waiter> | undefined;
   /** A binary heap with the oldest call first, because thousands of keys may wait. */
   private readonly heap: Waiter[] = [];
@@ -39,17 +39,17 @@ export class Admissions {
     this.settle(waiter);
   }
 
-  /** Takes out a call that gives up. Returns whether it was still waiting. */
+  /** Removes a call that gives up. Returns whether the call was still waiting. */
   delete(admit: Admit): boolean {
     const waiter = this.waiters.get(admit);
     if (waiter === undefined) return false;
     this.remove(waiter);
-    // An iterator that stands still keeps the map's former tables in memory.
+    // The iterator is dropped, because an iterator that doesn't advance keeps the map's old hash tables in memory.
     this.heads = undefined;
     return true;
   }
 
-  /** At least one call must be waiting. */
+  /** Admits one call. At least one call must be waiting. */
   admitNext(): void {
     this.isTurnOfOldest = !this.isTurnOfOldest;
     const next = this.isTurnOfOldest

@@ -1,3 +1,7 @@
+/**
+ * Takes connections from a data source's pool for locked calls, and releases them. `pooled-connection.ts` shows all steps in the life of
+ * such a connection.
+ */
 import { AsyncResource } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
 import { clearInterval, setInterval } from 'node:timers';
@@ -24,28 +28,31 @@ import { PoolPlace } from './queue-position.js';
 import { PoolReserve } from './pool-reserve.js';
 import type { WaitLimit } from '../internals/wait-limit.js';
 
-/** Read at load, so that the fake timers of a test don't keep a connection. */
+/** The real `setImmediate`, saved at load time. If a test's fake timers replaced it, a connection would never be released. */
 const nextImmediate = setImmediate;
 
-/** One per pool, which `typeormLock()` and `typeormTransactions()` share. */
+/** The reserve of each pool. `typeormLock()` and `typeormTransactions()` share it. */
 const reserves = new WeakMap<DataSourceRecord, PoolReserve>();
 
-/** An error of the application's own hook. The caller gets its `cause` as it is, because the database is not unavailable. */
+/**
+ * Wraps an error that the application's own hook has thrown. The caller gets the `cause` unchanged, instead of an error that says that the
+ * database is unavailable.
+ */
 export class HookFailure extends Error {
   constructor(cause: unknown) {
     super(errorText(cause), { cause });
   }
 }
 
-/** What a call of `typeormLock()` has got while it waited for its key. */
+/** What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its permit. */
 export interface Admission {
   readonly place: PoolPlace;
   readonly seat: Permit;
 }
 
-/** Takes connections from the pool of one data source, and returns them. */
+/** Takes connections from the pool of one data source, and releases them. */
 export class Checkouts {
-  /** The connection is undefined while its runner waits for the pool. */
+  /** The runners that the library is using, each with its connection. The connection is undefined while the runner waits for the pool. */
   private readonly used = new Map<Runner, PooledConnection | undefined>();
   private readonly reserve: PoolReserve;
   private poolWatch: NodeJS.Timeout | undefined;
@@ -67,7 +74,7 @@ export class Checkouts {
   /**
    * Takes a connection for the library's own statements.
    *
-   * @throws {LockUnavailableError} none came in time. One that comes later goes back to the pool.
+   * @throws {LockUnavailableError} no connection came in time. A connection that comes later goes back to the pool.
    */
   async forQuestion(wait: WaitLimit, key?: string): Promise<PooledConnection> {
     const runner = this.record.createLibraryRunner();
@@ -77,7 +84,7 @@ export class Checkouts {
   /**
    * Takes a connection for the transaction of a call, through all wrappers of the application.
    *
-   * @throws {LockUnavailableError} none came in time.
+   * @throws {LockUnavailableError} no connection came in time.
    * @throws {HookFailure} a wrapper of `createQueryRunner()` has thrown.
    */
   async forCall(wait: WaitLimit, key: string, admission?: Admission): Promise<PooledConnection> {
@@ -111,7 +118,10 @@ export class Checkouts {
     return connection;
   }
 
-  /** Holders of another store's locks overtake for half of the pool at most, so that a backlog of hot keys can't starve later queries. */
+  /**
+   * Whether a call that holds a lock in another store, such as Redis, may move ahead in the pool's queue. Such calls may do so only while
+   * they use at most half of the pool, so that a backlog of hot keys can't starve later queries.
+   */
   private get mayOvertake(): boolean {
     if (this.used.size > MAX_OVERTAKING_CALLS) return false;
     let connections = 1;
@@ -119,7 +129,10 @@ export class Checkouts {
     return connections <= poolSizeOf(this.record.dataSource) / 2;
   }
 
-  /** A call may hold a lock of another store already, whose `holdAtMost` runs while the call waits. */
+  /**
+   * How many milliseconds the running call may wait in the `PoolReserve`. The call may already hold a lock in another store, whose
+   * `holdAtMost` keeps running during that wait. Work that a call with a connection has started doesn't wait at all.
+   */
   private limitOfReserve(wait: WaitLimit): number {
     if (startingCall(this.record.pool) !== undefined) return 0;
     const shares = callsAround().map(({ options }) => (options.holdAtMost ?? Infinity) * MAX_SHARE_OF_HOLD);
@@ -145,10 +158,11 @@ export class Checkouts {
       this.used.set(runner, connection);
       return connection;
     } catch (error) {
-      // A wrapper of `connect()` may fail after it has got the connection.
+      // The runner is released even after a failure, because a wrapper of `connect()` may throw after it has got the connection.
       void release(connecting?.catch(() => undefined));
       wait.throwIfAborted();
-      // A server that refuses the login does run, and a larger pool would only make a full one worse.
+      // If the server itself has rejected the login, the advice would mislead. The server is running, and if it is full, a larger pool
+      // would only make that worse.
       const advice = isAnswerOfServer(error)
         ? ''
         : " Check that the database is running, and that the data source's poolSize is large enough.";
@@ -158,22 +172,26 @@ export class Checkouts {
   }
 
   /**
-   * Releases a runner when its pool can take the connection. Never rejects, because the transaction is over.
+   * Releases a runner, once the promise `usable` says that the pool can take the connection. Never rejects, because the transaction is
+   * over.
    *
-   * @param admitNext - lets the next call ask the pool. If the pool is overloaded, that call must be in its place before the release.
+   * @param admitNext - lets the next call request a connection. If the pool is overloaded, that call must be in the pool's queue before
+   *   this release, so that it can get this connection.
    */
   private async release(runner: Runner, usable?: Promise<unknown>, admitNext?: () => void): Promise<void> {
     if (usable !== undefined) await usable;
     const { dataSource } = this.record;
     if (admitNext !== undefined && (poolQueueOf(dataSource)?.length ?? 0) > 0) {
       if (!hasIdleConnection(dataSource)) admitNext();
-      // With idle connections, `pg` answers in the next tick. A release would answer sooner, with its listeners in this call's context.
+      // If `pg` has idle connections, it serves its queue in the next tick. A release now would serve the queue sooner, and the pool's
+      // listeners would then run in this call's async context.
       await nextImmediate();
     }
     try {
       await runAt(undefined, () => runner.release());
     } catch {
-      // A wrapper has failed. The connection may still have its tenant, and the pool must not lose it for good.
+      // The application's wrapper of `release()` has thrown. The connection may still have its tenant, so it is ended. The pool must still
+      // be told, or it would lose that connection for good.
       await releasePastWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
     }
     this.used.delete(runner);
@@ -181,8 +199,8 @@ export class Checkouts {
   }
 
   /**
-   * Ends the lock's connections if they keep the pool from closing, as they would for ever while the server hangs. No hook tells
-   * that a data source is being destroyed, and Nest may do that before it closes the lock.
+   * Starts a timer that ends the lock's connections if they keep the pool from closing. While the server hangs, they would do so for ever.
+   * This polls, because TypeORM has no hook for `destroy()`, and Nest may destroy the data source before it closes the strategy.
    */
   private watchPool(): NodeJS.Timeout {
     let wasClosing = false;
@@ -204,12 +222,16 @@ export class Checkouts {
 
 const POOL_WATCH_MS = 200;
 
+/** A call waits in the `PoolReserve` for at most this share of its `holdAtMost`. */
 const MAX_SHARE_OF_HOLD = 0.1;
 
-/** Each call that overtakes rebuilds the pool's queue, which would take quadratic time in a flood of calls. */
+/** Above this many calls, no call moves ahead in the pool's queue. Each move rebuilds that queue, which would take quadratic time. */
 const MAX_OVERTAKING_CALLS = 500;
 
-/** A wrapper may answer with a runner that the call must not commit, such as the one that a test rolls back at its end. */
+/**
+ * Whether the application's wrapper of `createQueryRunner()` has returned a fresh runner. A wrapper may instead return a runner that the
+ * call must not commit, such as the one runner that a test rolls back at its end.
+ */
 function isNewRunnerOf(source: Source, runner: Runner): boolean {
   return sourceOf(runner) === source && !runner.isTransactionActive && !isConnected(runner);
 }
@@ -217,8 +239,8 @@ function isNewRunnerOf(source: Source, runner: Runner): boolean {
 /**
  * Keeps the process alive when the server ends a new connection at the moment of its checkout.
  *
- * `pg-pool` removes its own `error` listener from a connection that it lends, and TypeORM adds one a microtask later.
- * One packet can bring both the log-in and the end of the connection. Then nothing listens, and Node ends the process.
+ * `pg-pool` removes its own `error` listener from a connection that it hands out, and TypeORM adds one a microtask later. One packet can
+ * bring both the login and the end of the connection. No listener exists at that moment, so Node would end the process.
  * `mysql2` itself listens for the first error of a pooled connection.
  */
 function guardCheckouts(source: Source): void {

@@ -1,15 +1,22 @@
+/** The queues in which calls of `typeormLock()` wait inside this process, so that waiting calls don't use up the connection pool. */
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
 import { Latch } from '../../../utils/promises.js';
 import { Admissions } from './admissions.js';
 import { ExplainedLimit, AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
-/** How far the first call of a queue has come. It is `queued` while it waits in the queue of a later key. */
+/**
+ * How far the first call in a lock's queue has come:
+ * - `queued`: the call has several keys, and waits in the queue of a later key;
+ * - `connecting`: it waits for a connection;
+ * - `asking`: it has a connection, and waits for the lock in the database;
+ * - `holding`: it has the lock.
+ */
 export type Stage = 'queued' | 'connecting' | 'asking' | 'holding';
 
 /** The calls of this process for one lock. */
 class LockQueue extends FifoMutex {
   stage: Stage = 'connecting';
-  /** When its first call was last seen with a connection, by `performance.now()`. */
+  /** When the first call in this queue was last seen with a connection, by `performance.now()`. */
   connectedAt = -Infinity;
   changed: Latch<void> | undefined;
 }
@@ -18,27 +25,28 @@ class LockQueue extends FifoMutex {
 export interface Permit {
   /** The pool has given the call a connection. */
   noteConnection(): void;
-  /** Lets the next call in. Does nothing the second time. */
+  /** Returns the permit, which admits the next call. Does nothing the second time. */
   leave(): void;
 }
 
 /**
- * Where calls wait *before* they take a connection: for their key in order of arrival, and then among the {@link Admissions}.
+ * Makes calls wait *before* they take a connection. A call first waits for its key, in order of arrival. Then it waits for a permit, in an
+ * {@link AdmissionQueue}.
  *
- * Only one call of this process per lock holds it or waits for it in the database. So five hundred calls for one row
- * use one connection. All locks of this process together use `maxConnections` at most, so that the application's other
- * queries always find one.
+ * For each lock, only one call of this process holds the lock or waits for it in the database. So five hundred calls for one row use one
+ * connection. All locks of this process together use at most `maxConnections`, so that the application's other queries always find a
+ * connection.
  */
 export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
   private readonly seatWaiters = new Admissions();
   private used = 0;
-  /** How many connections the pool has given. */
+  /** How many of the calls with a permit have got their connection from the pool. */
   private connected = 0;
-  /** The transactions of calls in which a nested call waits for a lock, with the number of those. */
+  /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
   private readonly nesting = new Map<object, number>();
 
-  /** @param connectionWaitTime - milliseconds that a non-waiting call waits for a connection that other locks use */
+  /** @param connectionWaitTime - how many milliseconds a call with `waitTime: 0` waits while other locks use all connections */
   constructor(
     private readonly limit: () => number,
     private readonly connectionWaitTime = 0,
@@ -62,23 +70,22 @@ export class ConnectionGate {
     return this.queues.get(name)?.stage === 'asking';
   }
 
-  /** Whether the first call of a queue waits in another queue. */
+  /** Whether the first call in this queue has several keys, and is waiting in the queue of a later key. */
   isQueued(name: string): boolean {
     return this.queues.get(name)?.stage === 'queued';
   }
 
-  /** Whether calls wait behind a first one that has no connection yet. */
+  /** Whether the first call in this queue has no connection yet, and other calls wait behind it. */
   waitsBehindConnecting(name: string): boolean {
     return this.waiting(name) > 0 && this.isConnecting(name);
   }
 
   /**
-   * Waits until the call is first in its queue. Hundreds of calls may wait here, and the garbage collector copies what they refer to again
-   * and again, so they should refer to little.
+   * Waits until the call is first in its lock's queue. Hundreds of calls may wait here, and the garbage collector copies everything that
+   * they refer to again and again. So a waiting call should refer to few objects.
    *
-   * @returns true when the call is first, which must end with {@link leave}; false after the wait time, or after
-   *   {@link dismissWaiters}.
-   * @throws the signal's reason when it aborts first.
+   * @returns true when the call is first. It must later call {@link leave}. False after the wait time, or after {@link dismissWaiters}.
+   * @throws the signal's reason, if the signal aborts first.
    */
   enter(name: string, request: TurnRequest): Promise<boolean> {
     return this.queueOf(name).enter(request);
@@ -89,13 +96,16 @@ export class ConnectionGate {
     return this.queueOf(name).tryEnter();
   }
 
-  /** Whether a call of this queue has had a connection since a time. The calls behind it have then waited for the lock, not for the pool. */
+  /**
+   * Whether any call in this queue has had a connection since `time`. If so, the calls behind it were waiting for the lock, and not for the
+   * pool.
+   */
   wasConnectedSince(name: string, time: number): boolean {
     const queue = this.queues.get(name);
     return queue !== undefined && (queue.stage !== 'connecting' || queue.connectedAt > time);
   }
 
-  /** Notes how far the first call of a queue has come. */
+  /** Records the stage of the first call in a queue, and wakes the calls in {@link waitUntilFirstConnects}. */
   advance(name: string, stage: Stage): void {
     const queue = this.queues.get(name);
     if (queue === undefined) return;
@@ -106,10 +116,11 @@ export class ConnectionGate {
   }
 
   /**
-   * For a call whose wait time is over. The call before it may have no connection yet, and may never get the lock. So this waits
-   * until that call has a connection, and resolves to its stage. It resolves to undefined if the caller has become the first.
+   * Call this when a call's `waitTime` has ended in the queue. It may be too early to report a busy lock, because the first call in the
+   * queue may have no connection yet, and may never get the lock. So this waits until the first call has a connection, and resolves to its
+   * stage. It resolves to undefined if the caller has become the first call itself.
    *
-   * @throws {AnswerTimeout} no connection came in time.
+   * @throws {ResponseTimeout} no connection came in time.
    */
   async outwait(name: string, wait: WaitLimit): Promise<Stage | undefined> {
     for (;;) {
@@ -127,11 +138,11 @@ export class ConnectionGate {
     const queue = this.queues.get(name);
     this.advance(name, 'connecting');
     queue?.leave();
-    // The map would grow with every key that was ever locked.
+    // An empty queue is deleted, or the map would grow with every key that was ever locked.
     if (queue?.isTaken === false) this.queues.delete(name);
   }
 
-  /** Counts a nested call while it waits with the connection of the call around it. */
+  /** Counts a nested call while it waits for a lock on the connection of its outer call. {@link adviceOnNesting} uses the count. */
   async whileNested<T>(transaction: object, asking: Promise<T>): Promise<T> {
     const { nesting } = this;
     nesting.set(transaction, (nesting.get(transaction) ?? 0) + 1);
@@ -144,7 +155,10 @@ export class ConnectionGate {
     }
   }
 
-  /** Set if most connections only wait for nested calls. A larger pool would fill up, too. */
+  /**
+   * Advice for an error message, if more than half of the connections only wait for the locks of nested calls. The usual advice would not
+   * help then, because a larger pool would fill up, too.
+   */
   get adviceOnNesting(): string | undefined {
     const { size } = this.nesting;
     if (size <= this.limit() / 2) return undefined;
@@ -160,11 +174,12 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits until the call may ask the pool for a connection.
+   * Waits for a permit, with which the call may request a connection from the pool.
    *
-   * @param isOfEndHook - such a call doesn't wait, because the calls before it may wait for the connection of that hook
+   * @param isOfEndHook - whether a hook such as `afterTransactionCommit` has made the call. Such a call gets a permit at once, because the
+   *   calls before it may be waiting for the connection that the hook still has.
    * @param arrivedAt - when the call began to wait for its lock
-   * @throws {AnswerTimeout} none came in time.
+   * @throws {ResponseTimeout} no permit came in time.
    */
   async takeSeat(wait: WaitLimit, isOfEndHook: boolean, arrivedAt: number): Promise<Permit> {
     wait.throwIfAborted();
@@ -179,7 +194,7 @@ export class ConnectionGate {
         wait,
       );
     } catch (error) {
-      // Unless its turn came at the last moment.
+      // If the call is no longer in the queue, it was admitted at the last moment, and goes on.
       if (this.seatWaiters.delete(admit)) throw error;
     }
     wait.reachAnew();
@@ -187,7 +202,10 @@ export class ConnectionGate {
     return this.newSeat();
   }
 
-  /** `waitTime: 0` means "not behind a holder", and sets no limit for a free lock. Any other `waitTime` does. */
+  /**
+   * Waits for a connection or permit, and explains a timeout. `waitTime: 0` only means "don't wait for a holder", so such a call may wait
+   * for `connectionWaitTime` here. Any other `waitTime` limits this wait, too.
+   */
   private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
     const isWithin = (limit: number): Promise<boolean> =>
       wait.until(connected, limit).then(

@@ -4,9 +4,12 @@ import type { DataSourceRecord } from '../internals/data-source-record.js';
 import type { Runner } from '../internals/private-members.js';
 import type { PooledConnection } from './pooled-connection.js';
 
-/** The connection of a call between the end of its transaction and its release. End hooks use it, for example to reset its tenant. */
+/**
+ * Keeps a call's connection between the end of its transaction and its release. End hooks, such as a subscriber's `afterTransactionCommit`,
+ * still use the connection in that time, for example to reset its tenant.
+ */
 export class EndedConnection {
-  /** The queries and transactions of subscribers that are using it. */
+  /** How many queries and transactions of subscribers are using the connection. */
   private loans = 0;
   private areHooksOver = false;
   private isUnclean = false;
@@ -18,8 +21,9 @@ export class EndedConnection {
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // Ended instead of returned, because a hook may not have reset it yet. That happens at once if locked calls fill the pool, and
-    // otherwise after the pool has stood still for a few seconds.
+    // An end hook may need a second connection while the pool is full. This connection is then given up: at once if locked calls fill the
+    // pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead of released, because the hook
+    // may not have reset it yet.
     call.giveUp = () => {
       if (this.loans > 0) return;
       source.warnOnce(GIVEN_UP);
@@ -27,7 +31,7 @@ export class EndedConnection {
     };
   }
 
-  /** Undefined once the hooks are over. */
+  /** The runner that has the connection. Undefined once the hooks are over, or the connection has ended. */
   get runner(): Runner | undefined {
     const { runner, endReason } = this.connection;
     return this.areHooksOver || endReason !== undefined ? undefined : (runner as unknown as Runner);
@@ -37,14 +41,14 @@ export class EndedConnection {
     return runStartedBy([this.call], hooks);
   }
 
-  /** Keeps the connection until {@link takeBack}, also if the subscriber doesn't await its work. */
+  /** Lends the runner to a subscriber. The connection is kept until {@link takeBack}, even if the subscriber doesn't await its work. */
   lend(): Runner | undefined {
     const { runner } = this;
     if (runner !== undefined) this.loans += 1;
     return runner;
   }
 
-  /** Returns false for another runner. */
+  /** Ends a loan of {@link lend}. Returns false if the runner is not the one of this connection. */
   takeBack(runner: object): boolean {
     if (runner !== this.connection.runner) return false;
     this.loans -= 1;

@@ -1,26 +1,28 @@
 import type { ConnectionGate } from './connection-gate.js';
 
-/** For how long a call with a connection keeps its turns at keys that it has not come to. Short, because those keys may be free. */
+/** How long a call with a connection keeps its turns for keys that it has not requested yet. Short, because those keys may be free. */
 const KEEP_MS = 100;
 
 /**
- * The turns of a call with several keys in the queues of its later keys. Without them, 20 calls for `['sale:<id>', 'stock:1']` would
- * each take a connection for their sale, and then wait with it for the product.
+ * Makes a call with several keys wait in the in-process queues of its later keys, too, before it takes a connection. Otherwise, 20 calls
+ * for `['sale:<id>', 'stock:1']` would each take a connection for their own sale, and then keep that connection while they wait for the
+ * product. A **turn** is the first place in one key's queue.
  *
- *     take ───────────► noteConnection ───────────► use, per key
- *     waits in memory   the rest ends in 100 ms     the turn ends with the database's answer
+ *     take ───────────► markConnected ─────────────► use, per key
+ *     waits in memory   unused turns end in 100 ms   the turn ends with the database's response
  *
- * So while one call has a busy key, the next waits for it in the database, and all others in memory. A call whose time ends
- * in memory is refused there. If hundreds of them asked the database instead, they would fill the pool, and be told that it is unavailable.
+ * So while one call holds a busy key, the next call waits for the key in the database, and all others wait in memory. A call whose
+ * `waitTime` ends in memory is rejected there. If hundreds of such calls queried the database instead, they would fill the pool, and would
+ * be told that the database is unavailable.
  *
- * No deadlock comes of that. Turns are taken in rising order, by calls that hold nothing in the database. And a call that is kept waiting
- * there passes its later turns on, because the holder of its key may need one of them.
+ * The turns can't cause a deadlock. Calls take them in the order of the locks' names, and hold nothing in the database while they do so.
+ * And a call that has to wait in the database gives up its later turns, because the holder of its key may need one of them.
  */
 export class LaterTurns {
   private readonly names = new Set<string>();
   private timer: NodeJS.Timeout | undefined;
 
-  /** @param first - the lock at which the call has its turn already */
+  /** @param first - the name of the call's first lock, for which the call already has its turn */
   constructor(
     private readonly gate: ConnectionGate,
     private readonly first: string,
@@ -32,12 +34,13 @@ export class LaterTurns {
     enter: (key: Key) => Promise<unknown>,
   ): Promise<void> {
     const { gate, first, names } = this;
-    // The order of keys can differ: `stock:07` is sorted before `stock:1`, but its lock is `stock:7`.
+    // The locks are sorted again, because their order can differ from that of the keys. The key `stock:07` comes before `stock:1`, but its
+    // lock is `stock:7`.
     const rising = later.filter(({ name }) => name > first).sort((a, b) => (a.name < b.name ? -1 : 1));
     const unmarked = [first];
     for (const key of rising) {
       const { name } = key;
-      // Two spellings of one row have one lock.
+      // Two keys may spell the same row differently. They then have the same lock, and need only one turn.
       if (names.has(name)) continue;
       if (!gate.tryEnter(name)) {
         for (const earlier of unmarked.splice(0)) gate.advance(earlier, 'queued');
@@ -53,7 +56,7 @@ export class LaterTurns {
     this.timer ??= setTimeout(() => this.end(), KEEP_MS).unref();
   }
 
-  /** Asks the database for a lock, and then ends the turn at it, if the call has that. */
+  /** Runs `ask`, which requests a lock from the database. If the call has the turn for that lock, the turn ends with the response. */
   use<T>(name: string, ask: () => Promise<T>): Promise<T> {
     if (!this.names.delete(name)) return ask();
     this.gate.advance(name, 'asking');

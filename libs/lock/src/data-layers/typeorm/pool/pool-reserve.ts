@@ -2,18 +2,19 @@ import { Admissions } from './admissions.js';
 import { AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
 /**
- * Makes the transactional calls of one pool leave its last connection free. A call may await work outside its transaction, and that
- * work would wait for ever if calls had all connections.
+ * Makes the transactional calls of one pool leave its last connection free. A call may await work outside its transaction, as in `await
+ * outsideLocks(…)`. If calls had all connections, that work would wait for ever.
  *
- * The reserve only delays a call, and never fails it. A call asks the pool anyway, with all of its wait time left:
+ * The reserve only delays a call, and never fails it. In these cases, a call requests the last connection anyway, and still has all of its
+ * wait time:
  *
- * - if no other call has ended for a while, because the others may be long, or may wait for this one;
- * - if it has waited here for as long as it may;
- * - at once if a call that has a connection has started it, because that is the work that the reserve is for.
+ * - No other call has ended for a while. The other calls may be long, or may be waiting for this one.
+ * - The call has waited here for as long as it may.
+ * - A call that has a connection has started this call. It doesn't wait at all then, because the reserve is meant for such work.
  *
- * "A while" is five seconds, or a third of the `waitTime` if that is shorter. A call may wait here for its `waitTime`: the decorator's
- * with `typeormLock()`, and otherwise that of `typeormTransactions()`. It waits at most a tenth of its `holdAtMost`, because with
- * `redisLock()` or `sqlLock()` it already holds its lock.
+ * "A while" is five seconds, or a third of the `waitTime` if that is shorter. A call may wait here for its `waitTime`, which is the
+ * decorator's with `typeormLock()`, and otherwise that of `typeormTransactions()`. The call waits at most a tenth of its `holdAtMost`,
+ * because with `redisLock()` or `sqlLock()` it already holds its lock.
  */
 export class PoolReserve {
   private readonly waiters = new Admissions();
@@ -23,7 +24,7 @@ export class PoolReserve {
 
   constructor(private readonly poolSize: () => number) {}
 
-  /** Counts a call if that leaves the reserve free. Each call that is counted must {@link leave}. */
+  /** Admits a call at once, unless it would take the last connection. Each admitted call must later call {@link leave}. */
   tryEnter(): boolean {
     const size = this.poolSize();
     if (size >= MIN_POOL_SIZE && this.calls >= size - 1) return false;
@@ -32,10 +33,10 @@ export class PoolReserve {
   }
 
   /**
-   * Counts a call, after `limit` milliseconds at the latest.
+   * Waits until the call is admitted, which happens after `limit` milliseconds at the latest.
    *
    * @param arrivedAt - when the call began to wait for its lock
-   * @throws the wait was aborted. The call is not counted then.
+   * @throws the abort's reason, if the wait is aborted. The call must not call {@link leave} then.
    */
   async enter(wait: WaitLimit, limit: number, arrivedAt = performance.now()): Promise<void> {
     const since = performance.now();
@@ -63,8 +64,8 @@ export class PoolReserve {
   }
 }
 
-/** In a smaller pool, a reserve would make all calls run one at a time. */
+/** A smaller pool has no reserve, because a reserve would make all its calls run one at a time. */
 const MIN_POOL_SIZE = 3;
 
-/** Calls that take longer than this get no reserve. */
+/** If no call has ended for this long, a waiting call takes the last connection. So longer calls can't count on the reserve. */
 const MAX_STANDSTILL_MS = 5_000;

@@ -1,7 +1,7 @@
 /**
- * The life of one connection. Applications give a connection a tenant, a role or a `search_path`, and proxies count on its being idle
- * between two transactions. So each call that begins a transaction takes these steps itself, in its caller's async context, as
- * `dataSource.transaction()` does. No connection passes from call to call.
+ * The life of one connection of a locked call. Applications give a connection a tenant, a role or a `search_path`, and proxies rely on a
+ * connection being idle between two transactions. So no connection is passed from call to call. Each call that begins a transaction takes
+ * all these steps itself, in its caller's async context, as `dataSource.transaction()` does.
  *
  * | step | what happens                                                           | file                                    |
  * | ---- | ---------------------------------------------------------------------- | --------------------------------------- |
@@ -13,9 +13,9 @@
  * | 6    | `commitTransaction()` or `rollbackTransaction()`, with the end hooks   | `lock-link.ts`, `ended-connection.ts`   |
  * | 7    | `release()`                                                            | `checkouts.ts`                          |
  *
- * A connection in an unknown state is ended at any step, and never reused. The server then rolls back what was open on it.
- * A session that waits for a table doesn't notice that end, so its wait is cancelled, too.
- * Questions about another session use a further connection, which `lock-database.ts` takes from the pool or opens beside it.
+ * At any step, a connection in an unknown state is ended, and never reused. The server then rolls back what was open on it. A session that
+ * waits for a table doesn't notice the end of its connection, so that wait is also cancelled. Statements about another session, such as
+ * that cancellation, need a second connection. `lock-database.ts` takes it from the pool, or opens it outside the pool.
  *
  * In this file, read `run` first, then `commit`, `rollback` and `destroy`.
  */
@@ -29,12 +29,12 @@ import type { Dialect } from '../../../sql/dialect.js';
 import type { Driver, DriverConnection, Interceptor } from '../drivers/driver.js';
 import { AnswerTimeout, WaitLimit, within } from '../internals/wait-limit.js';
 
-/** What belongs to the connection of a call. */
+/** The extra state of a connection that was taken for a call's transaction. */
 export interface CallCheckout {
-  /** The caller's async context, for the hooks of an end that a timer or a socket has caused. */
+  /** The caller's async context. If a timer or a socket event ends the transaction, the application's hooks still run in this context. */
   readonly context: AsyncResource;
   readonly seat: Permit | undefined;
-  /** Whether a wrapper of `createQueryRunner()` has answered with a runner that the call could not use. */
+  /** Whether the application's wrapper of `createQueryRunner()` has returned a runner that the call could not use, such as a test's. */
   readonly hasOtherRunners: boolean;
 }
 
@@ -48,7 +48,7 @@ export interface ConnectionDatabase {
   cancelAbandoned(tag: string): void;
 }
 
-/** Each connection is wrapped once, because each call takes one from the pool. */
+/** The wrapper of each driver connection. Wrappers are cached, because calls take the same connections from the pool again and again. */
 const wrapped = new WeakMap<object, DriverConnection>();
 
 /** A connection of the data source's pool from its checkout to its release. It sends the lock's own statements. */
@@ -57,13 +57,13 @@ export class PooledConnection {
   endReason: string | undefined;
   /** Called once if the connection ends while a call uses it. */
   onEnd: ((reason: string) => void) | undefined;
-  /** Undefined if it was taken for a question, or belongs to a transaction of the application. */
+  /** Undefined if the connection was taken for the library's own statements, or belongs to a transaction that the application began. */
   call: CallCheckout | undefined;
   private releasing: Promise<void> | undefined;
   private readonly driver: DriverConnection;
   /** The latest attempt to cancel a wait. */
   private cancelling: Promise<unknown> | undefined;
-  /** When the server last answered a statement of a script, by `performance.now()`. During a `runAside`, it lies in the future. */
+  /** When the server last responded to a statement of a script, by `performance.now()`. During a `runAside`, this is in the future. */
   private answeredAt = -Infinity;
   private readonly listener = (error?: unknown): void => {
     this.destroy(error instanceof Error ? error.message : 'the server ended the connection');
@@ -74,7 +74,7 @@ export class PooledConnection {
     readonly runner: QueryRunner,
     /** The driver's connection, as TypeORM knows it. */
     readonly driverConnection: unknown,
-    /** Gives it back to its owner, as soon as that can use it. */
+    /** Releases the connection to the pool or the application, once the promise `usable` has resolved. */
     private readonly onFree: (usable: Promise<void> | undefined) => Promise<void>,
   ) {
     this.driver = wrapped.getOrInsertComputed(driverConnection as object, () =>
@@ -95,7 +95,7 @@ export class PooledConnection {
     return this.driver.intercept(interceptor);
   }
 
-  /** Runs a wait for a lock that goes through TypeORM. The user's query time-out must not end it, because it has limits of its own. */
+  /** Runs a lock statement that goes through TypeORM. The user's query timeout is off meanwhile, because the wait has its own timeouts. */
   async withoutTimeout<T>(wait: () => Promise<T>): Promise<T> {
     const restore = this.driver.liftTimeout();
     try {
@@ -110,10 +110,11 @@ export class PooledConnection {
   }
 
   /**
-   * Runs statements. A failure ends the connection, because only that undoes what the server still does on it. Exceptions: the server
-   * has rejected them, or the wait was aborted and {@link cancel} has succeeded.
+   * Runs statements, and waits `limit` milliseconds for the response. After a failure, the connection is ended, because nothing else undoes
+   * what the server may still be doing. The connection stays only if the server itself has rejected the statements, or if the wait was
+   * aborted and {@link cancel} has succeeded.
    *
-   * @param rowLimit - milliseconds after which a wait for a row is cancelled, if the server may not end it. Less than `limit`.
+   * @param rowLimit - milliseconds after which a wait for a row is cancelled, where the server may not end that wait. Less than `limit`.
    */
   async run(
     statements: Statements,
@@ -145,7 +146,10 @@ export class PooledConnection {
     }
   }
 
-  /** Cancels an overdue wait for a row, so that the server answers "busy". A silent server gets no more time by that. */
+  /**
+   * Cancels a wait for a row that has lasted too long, so that the server replies "busy". The cancellation doesn't extend the timeout for a
+   * server that is silent.
+   */
   private async endRowWait<T>(answer: Promise<T>, limit: number): Promise<T> {
     const cancel = this.database.dialect.oversight.cancelRowWait?.(this.tag);
     const cancelled = this.cancel(answer, ASIDE_POOL_LIMIT_MS, cancel);
@@ -155,12 +159,15 @@ export class PooledConnection {
           `no answer within ${Math.round(limit)} ms: it is silent, or other transactions keep locking the row`,
         );
     });
-    // A cancellation that is still on its way would end the next statement.
+    // The cancellation is awaited, because one that is still on its way would cancel the next statement.
     await cancelled;
     return answer;
   }
 
-  /** Waits beyond the limit while the server answers, because a pause of this process delays the rest of a script. */
+  /**
+   * Waits for a script, which sends several statements one after another. The wait goes beyond `limit` as long as the server keeps
+   * responding, because a pause of this process delays the rest of a script through no fault of the server.
+   */
   private untilPlayed<T>(script: Promise<T>, limit: number, wait: WaitLimit): Promise<T> {
     const patience = Math.min(limit, wait.connectTimeout);
     const waitFor = (duration: number): Promise<T> =>
@@ -181,7 +188,7 @@ export class PooledConnection {
     return script({
       tag: this.tag,
       runAside: (statements) => {
-        // This connection has no statement meanwhile, so it can't be the one that is silent.
+        // While the script uses another connection, this connection has no statement. So that time must not count as its silence.
         this.answeredAt = performance.now() + ASIDE_LIMIT_MS;
         return this.database
           .ask(statements, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS)
@@ -198,7 +205,7 @@ export class PooledConnection {
         } finally {
           this.answeredAt = performance.now();
           clearTimeout(timer);
-          // A cancellation that is still on its way would end the next statement.
+          // The cancellation is awaited, because one that is still on its way would cancel the next statement.
           await this.cancelling;
         }
       },
@@ -206,9 +213,10 @@ export class PooledConnection {
   }
 
   /**
-   * Cancels, over another connection, a wait for a lock: its call has given up, or the `cancelAfter` of a script is over. Otherwise the
-   * server would take the lock later. The statement may not have arrived yet, so this repeats until it is answered, for
-   * {@link CANCEL_LIMIT_MS} at most. Resolves to whether it was answered.
+   * Cancels this connection's wait for a lock, over a second connection. That is needed when the call has given up, or the `cancelAfter` of
+   * a script has passed, because the server would otherwise take the lock later. The waiting statement may not have reached the server yet.
+   * So the cancellation is repeated until that statement has a response, for at most {@link CANCEL_LIMIT_MS}. Resolves to whether the
+   * response came.
    *
    * @param poolLimit - milliseconds to wait for a connection of the pool, before the spare one is opened
    */
@@ -230,7 +238,7 @@ export class PooledConnection {
     return isAnswered;
   }
 
-  /** Resolves to what the server answered to the commit. */
+  /** Commits, and resolves to the server's response to the COMMIT. */
   async commit(limit: number): Promise<StatementResult> {
     const { dialect } = this.database;
     try {
@@ -238,7 +246,7 @@ export class PooledConnection {
       if (answer === undefined) throw new Error('the driver gave no result for it');
       return answer;
     } catch (error) {
-      // An interrupted COMMIT may leave the transaction open, and the next begin would commit it.
+      // An interrupted COMMIT may leave the transaction open. The next BEGIN on this connection would then commit it.
       await this.rollback();
       throw error;
     }
@@ -250,7 +258,7 @@ export class PooledConnection {
     await this.giveBack();
   }
 
-  /** Rolls back. If the server doesn't confirm that, ends the connection, with the same result, and returns the error. */
+  /** Rolls back. If the server doesn't confirm the rollback, this ends the connection, which also rolls back, and returns the error. */
   async rollback(): Promise<Error | undefined> {
     try {
       await this.run(this.database.dialect.rollback, ROLLBACK_LIMIT_MS);
@@ -261,15 +269,14 @@ export class PooledConnection {
     }
   }
 
-  /** Returns the connection to the pool. */
   giveBack(): Promise<void> {
     this.onEnd = undefined;
     return this.release();
   }
 
-  /** Ends the connection; the pool makes another one when it needs it. */
+  /** Ends the connection. The pool opens another one when it needs one. */
   destroy(reason: string): void {
-    // After its release, other code may have it.
+    // A connection that is back in the pool must not be ended, because other code may be using it.
     if (this.endReason !== undefined || (this.releasing !== undefined && this.runner.isReleased)) return;
     this.endReason = reason;
     void this.release(this.driver.destroy());
@@ -282,16 +289,19 @@ export class PooledConnection {
   }
 }
 
-/** Limit for cancelling a wait, because a paused server must not occupy the connection for ever. */
+/** The timeout for cancelling a wait. Without one, a paused server would occupy the connection for ever. */
 export const CANCEL_LIMIT_MS = 1_000;
 
-/** Limit for a ROLLBACK. After it the connection is ended, with the same result. */
+/** The timeout for a ROLLBACK. After this time the connection is ended, which also rolls back. */
 export const ROLLBACK_LIMIT_MS = 5_000;
 
-/** `createRowAside` gives MySQL the same limit. */
+/** The timeout for the statements that a script runs on a second connection. `createRowAside` gives MySQL the same timeout. */
 const ASIDE_LIMIT_MS = 5_000;
 
-/** Short, because the pool may be full of transactions that wait for this holder. */
+/**
+ * How long such statements wait for the pool before they use the spare connection. Short, because the pool may be full of transactions that
+ * wait for this very holder.
+ */
 const ASIDE_POOL_LIMIT_MS = 2;
 
 export const POLL_INTERVAL_MS = 20;

@@ -2,48 +2,50 @@ import { callsAround } from '../../../core/call/holding-call.js';
 import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/pools.js';
 import type { Source } from '../internals/private-members.js';
 
-/** The requests of calls, moved or not. Later ones queue behind them. */
+/** The pool requests that locked calls have made, whether or not they were moved. A later call never moves ahead of one of these. */
 const placed = new WeakSet<object>();
 
-/** The requests that have let a call go just before them. */
+/** The pool requests directly before which a call has already been inserted. */
 const passed = new WeakSet<object>();
 
 /**
- * The place that a call would have had in the pool's queue if it had asked for a connection on arrival, as a transaction by hand does.
+ * The position that a call would have in the pool's queue if it had requested a connection on arrival, as a plain transaction does. A
+ * locked call requests its connection only after it has waited for its key, and is then moved to this position.
  *
- * Without it, the calls for one key would each pass the whole queue of an overloaded pool, one after another, and run out of time.
- * A call overtakes only requests that came after it, so other queries don't starve. No pool has a public way to do this. If its queue
+ * Otherwise, the calls for one key would each pass the whole queue of an overloaded pool, one after another, and time out. A call moves
+ * ahead only of requests that came after it, so other queries don't starve. No pool has a public API for this. If the pool's private queue
  * can't be found, the call just waits longer.
  */
 export class PoolPlace {
   readonly arrivedAt = performance.now();
-  /** The last request that was waiting on arrival. */
+  /** The request that was last in the pool's queue when the call arrived. */
   private predecessor: object | undefined;
   private isNoted = false;
 
-  /** @param alternates - whether each other request lets only one call go before it */
+  /** @param alternates - whether calls must alternate with other requests, so that at most one call is inserted before each request */
   private constructor(
     private readonly source: Source,
     private readonly alternates: boolean,
   ) {}
 
-  /** The present end of the queue. */
+  /** The position at the current end of the queue. */
   static last(source: Source): PoolPlace {
     return new PoolPlace(source, false).note();
   }
 
   /**
-   * For a call that is about to wait for its lock in another store. No `maxConnections` limits such calls, so they alternate with
-   * other requests. The place is noted after all pending microtasks, which an un-awaited `update()` needs to reach the pool.
+   * The position for a call that is about to wait for its lock in another store, such as Redis. No `maxConnections` limits such calls, so
+   * they alternate with other requests. The position is recorded after all pending microtasks, because an earlier un-awaited `update()`
+   * needs those to reach the pool.
    */
   static beforeOtherStore(source: Source): PoolPlace {
     const place = new PoolPlace(source, true);
-    // A tick alone could run before the microtasks.
+    // `process.nextTick` alone could run before the pending microtasks.
     queueMicrotask(() => process.nextTick(() => place.note()));
     return place;
   }
 
-  /** The place that the running call has got from {@link beforeOtherStore}. */
+  /** The position that the running call has got from {@link beforeOtherStore}. */
   static ofRunningCall(source: Source): PoolPlace | undefined {
     const place = callsAround().at(0)?.placeInPool;
     return place instanceof PoolPlace && place.source === source && place.isNoted ? place : undefined;
@@ -55,7 +57,7 @@ export class PoolPlace {
     return this;
   }
 
-  /** Moves the request that `connect` makes to this place. */
+  /** Calls `connect`, and moves the request that it adds to the pool's queue to this position. */
   take<T>(connect: () => T): T {
     const queue = poolQueueOf(this.source);
     const others = queue?.length ?? 0;
@@ -63,7 +65,7 @@ export class PoolPlace {
     if (queue?.length !== others + 1) return connecting;
     const own = queue.pop() as object;
     placed.add(own);
-    // If no request has come since the call's arrival, a long queue need not be rebuilt.
+    // If no request has come since the call's arrival, the end is the right position, and a long queue need not be rebuilt.
     if (hasIdleConnection(this.source) || lastOf(queue) === this.predecessor) {
       queue.push(own);
       return connecting;
@@ -79,7 +81,7 @@ export class PoolPlace {
   }
 }
 
-/** The queues of `pg` and `mysql2` have no common method for this. */
+/** Returns the last request in the queue. It pops and pushes, because the queues of `pg` and `mysql2` share no method for peeking. */
 function lastOf(queue: PoolQueue | undefined): object | undefined {
   const last = queue?.pop();
   if (last !== undefined) queue?.push(last);

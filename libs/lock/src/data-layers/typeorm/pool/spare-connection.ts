@@ -4,11 +4,11 @@ import { within } from '../internals/wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../internals/private-members.js';
 
 /**
- * One connection beside the pool, for the lock's questions while long queries fill that, such as to cancel a wait. It is open only while
- * it is used. After a statement without an answer, the library briefly opens another.
+ * One connection outside the pool. The library uses it for its own statements, such as the cancellation of a wait, while long queries fill
+ * the pool. The connection is open only while it is in use. After a statement without a response, the library briefly opens another one.
  */
 export class SpareConnection {
-  /** Why the latest attempt to open it has failed, and when, by `performance.now()`. */
+  /** If the latest attempt to open the connection has failed: the error, and its time by `performance.now()`. */
   refusal: { readonly error: Error; readonly at: number } | undefined;
   private opened: { readonly client: DriverClient; readonly ready: Promise<DriverConnection> } | undefined;
   private last: Promise<unknown> = Promise.resolve();
@@ -19,7 +19,7 @@ export class SpareConnection {
     private readonly driver: Driver,
   ) {}
 
-  /** @param limit - milliseconds for the connection and the answer */
+  /** @param limit - the timeout for the login and the response together, in milliseconds */
   async run(statements: Statements, limit: number): Promise<readonly StatementResult[]> {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);
@@ -46,7 +46,7 @@ export class SpareConnection {
     const client = newClientOf(this.dataSource).on('error', () => undefined);
     const ready = new Promise<DriverConnection>((resolve, reject) =>
       client.connect((error) => {
-        // An attempt that `run` has given up ends with an error, too.
+        // An attempt that `run` has abandoned also ends with an error. That error is not recorded, because the server has not caused it.
         if (this.opened?.client === client)
           this.refusal = error ? { error, at: performance.now() } : undefined;
         return error ? reject(error) : resolve(this.driver.wrap(client));

@@ -1,4 +1,7 @@
-/** Remembers the values with which an entity was loaded, and finds the columns to which `save()` would write such a value back. */
+/**
+ * Remembers the column values with which an entity was loaded. With those, `stale-save-check.ts` finds the columns in which `save()` would
+ * overwrite a newer value with the loaded one.
+ */
 import { types } from 'node:util';
 import { ownValue } from '../../../utils/provider-proxies.js';
 import type { Column, EntityMetadata, Mapping, SelectBuilder } from '../internals/private-members.js';
@@ -7,7 +10,9 @@ import type { Column, EntityMetadata, Mapping, SelectBuilder } from '../internal
 export class LoadedValues {
   /** In the order of the columns. */
   private readonly values: readonly unknown[];
-  /** Some applications change it between queries, to use one entity for several tables. */
+  /**
+   * The table at the time of the load. Some applications change `metadata.tablePath` between queries, to use one entity for several tables.
+   */
   private readonly tablePath: string;
 
   constructor(
@@ -15,7 +20,8 @@ export class LoadedValues {
     entity: object,
   ) {
     this.tablePath = metadata.tablePath;
-    // A column's setter may change another column at each load, as `set status()` does that stamps `changedAt`.
+    // An entity with a setter for a column is not checked, because that setter may change another column at each load. For example, `set
+    // status()` may stamp `changedAt`.
     const hasSetter = metadata.columns.some(
       ({ propertyName }) => propertyName in Object.getPrototypeOf(entity),
     );
@@ -23,7 +29,7 @@ export class LoadedValues {
   }
 
   /**
-   * The columns that still have their loaded value in the entity, but another one in its row.
+   * The columns that still have their loaded value in the entity, but by now have another value in the database.
    *
    * @param reloaded - the row as `save()` has just read it
    * @param written - the columns that `save()` is about to write
@@ -37,7 +43,10 @@ export class LoadedValues {
     });
   }
 
-  /** False if a loaded draft is saved as its page, or under another id. */
+  /**
+   * Whether two loads are of the same row. They are not if an entity is saved into another table, as a draft into `page`, or under another
+   * id.
+   */
   private isOfSameRow(other: LoadedValues): boolean {
     const isSame = (column: Column): boolean =>
       this.at(column) !== undefined && this.at(column) === other.at(column);
@@ -51,20 +60,22 @@ export class LoadedValues {
 }
 
 /**
- * Whether a query gives its entities the values of all their columns. A column that is not selected keeps the initial value of its class.
- * `addSelect('3', 'item_stock')` and `loadRelationCountAndMap('post.likes', …)` put another value in a column's place.
+ * Whether a query gives its entities the true values of all their columns. That is not so if a column is not selected, because its property
+ * then keeps the initial value from the class. It is also not so if `addSelect('3', 'item_stock')` or
+ * `loadRelationCountAndMap('post.likes', …)` puts another value in a column's place.
  */
 export function readsWholeRows({ expressionMap: query }: SelectBuilder): boolean {
   const { mainAlias, selects, joinAttributes, relationIdAttributes, relationCountAttributes = [] } = query;
   if (mainAlias?.hasMetadata !== true || mainAlias.subQuery !== undefined) return false;
-  // One may have the name of the table.
+  // A common table expression may have the name of the entity's table, and supply other values.
   if (query.commonTableExpressions.length > 0) return false;
   const fillsColumn = ({ mapToProperty }: Mapping): boolean =>
     mapToProperty !== undefined &&
     mainAlias.metadata.columns.some(
       (column) => isComparable(column) && mapToProperty === `${mainAlias.name}.${column.propertyPath}`,
     );
-  // The join `sale_customer` names its column `name` as `sale` names its column `customer_name`.
+  // A join can overwrite a column by its alias. `name` of the join `sale_customer` and `customer_name` of `sale` both become
+  // `sale_customer_name`.
   const sharesAlias = ({ selection }: (typeof selects)[number]): boolean =>
     selection !== mainAlias.name &&
     mainAlias.metadata.columns.some(({ databaseName }) =>
@@ -78,12 +89,15 @@ export function readsWholeRows({ expressionMap: query }: SelectBuilder): boolean
   );
 }
 
-/** An update date or a version differs even if both sessions have set the same column. */
+/**
+ * Whether the application chooses a column's value. Generated values, such as an update date or a version, are not checked, because they
+ * differ even if both sessions have set the same column.
+ */
 function isSetByApplication({ isUpdate, isUpdateDate, isVersion, onUpdate, asExpression }: Column): boolean {
   return isUpdate && !isUpdateDate && !isVersion && onUpdate === undefined && asExpression === undefined;
 }
 
-/** Whether two loads of an unchanged row give the same value. A transformer may sign a link anew each time. */
+/** Whether two loads of an unchanged row give the same value for this column. A transformer, for example, may sign a URL anew each time. */
 function isComparable({
   relationMetadata,
   transformer,
@@ -100,7 +114,10 @@ function isComparable({
   );
 }
 
-/** A primitive, or the time of a date. Undefined for all else. It calls no getter, because a setter may have salted the value. */
+/**
+ * Reads a column's value from an entity, if that is a primitive or a date, which gives its time. Any other value gives undefined. No getter
+ * is called, because the matching setter may have changed the value, for example by salting it.
+ */
 function valueOf(column: Column, entity: object): unknown {
   if (!isComparable(column)) return undefined;
   let owner: unknown = entity;

@@ -1,6 +1,6 @@
 /**
- * Tells whether a transaction on MySQL or MariaDB has only read for a while. If a row has changed in that time, another session has
- * changed it. A write to any table ends the period, because a trigger or a foreign key can carry it to the row.
+ * Tracks the periods in which a transaction on MySQL or MariaDB has only read. If a row has changed within one such period, then another
+ * session has changed it. A write to any table ends the period, because a trigger or a foreign key can make that write change the row.
  */
 import { mayCall } from '../../../sql/functions.js';
 import { rowsOf } from '../../../sql/rows.js';
@@ -8,14 +8,14 @@ import { isRead, locksRows, mayRead, namesIn, readsNothing, statementsOf } from 
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import { listenToStatements } from '../drivers/mysql2-statements.js';
 
-/** A time in which the connection has sent only plain reads. It has the {@link namesIn} each of them. */
+/** A period in which the connection has sent only plain reads. The set has the names in each of those reads: see {@link namesIn}. */
 export type ReadPeriod = ReadonlySet<string>;
 
 /** The periods of one transaction. */
 export class ReadPeriods {
   private reads = new Set<string>();
 
-  /** Undefined if the driver doesn't show its statements. */
+  /** Starts tracking a transaction. Returns undefined if this version of the driver doesn't let the library see its statements. */
   static of(transaction: Transaction, connection: object): ReadPeriods | undefined {
     const periods = new ReadPeriods();
     const stopListening = listenToStatements(connection, (sql) => periods.note(sql));
@@ -24,7 +24,7 @@ export class ReadPeriods {
     return periods;
   }
 
-  /** The same object until the period ends. */
+  /** The running period. This is the same object until the period ends, so periods can be compared with `===`. */
   get current(): ReadPeriod {
     return this.reads;
   }
@@ -39,21 +39,30 @@ export class ReadPeriods {
   }
 }
 
-/** After a locking read, the method may have taken the row's newest values over. */
+/**
+ * Whether a statement is one SELECT that locks nothing. A locking read ends the period, because the method may copy the row's newest values
+ * from it into its entity.
+ */
 function isPlainRead(sql: string): boolean {
   const isSingle = !sql.includes(';') || statementsOf(sql, 'mysql').length === 1;
   return isSingle && isRead(sql) && !locksRows(sql) && !/\bLOCK\s+IN\s+SHARE\s+MODE\b/i.test(sql);
 }
 
-/** A new or released savepoint, or a renewal of the lock. A setting counts as a change, because `SET time_zone` changes the dates of a row. */
+/**
+ * Whether a statement only begins or releases a savepoint, or renews the lock. Any other `SET` counts as a change, because `SET time_zone`
+ * changes the dates that a row shows.
+ */
 function changesNothing(sql: string): boolean {
   return RENEWAL.test(sql) || (readsNothing(sql) && !/\b(?:ROLLBACK|SET)\b/i.test(sql));
 }
 
-/** The `limitSilence` of both dialects. */
+/** Matches the statement that renews a lock: `limitSilence` of the MySQL and MariaDB dialects. */
 const RENEWAL = /^SET (?:@distributed_lock_idle = [^;]*, )?SESSION \w+_timeout = \d+$/;
 
-/** Whether a read of the period may have written through a stored function, which a view can hide. Only the database knows those. */
+/**
+ * Whether a read in the period may have written through a stored function, perhaps one inside a view. This queries the database, because
+ * the SQL doesn't show which names are functions or views.
+ */
 export async function mayHaveWritten(
   period: ReadPeriod,
   transaction: Transaction,
@@ -61,7 +70,8 @@ export async function mayHaveWritten(
 ): Promise<boolean> {
   const names = [...period].join(' ');
   if (mayCall(names, await transaction.askFunctions())) return true;
-  // Any name may be that of another database. Without this condition, MariaDB would open every table of the server.
+  // Any name in the SQL may be that of another database. The query lists those names, because without a condition on `table_schema`,
+  // MariaDB would open every table of the server.
   const databases = [...new Set(names.match(/\w+/g))].map((name) => `'${name}'`);
   const views = await ask(
     `SELECT table_name AS name FROM information_schema.views WHERE table_schema IN (${['DATABASE()', ...databases].join(', ')})`,

@@ -1,9 +1,9 @@
 /**
- * Refuses a `save()` that would undo the change of another session, on MySQL and MariaDB.
+ * Rejects a `save()` that would undo the change of another session, on MySQL and MariaDB.
  *
- * `save()` reloads its row, and writes each column that differs from the entity. A transaction that names no level has REPEATABLE READ
- * there, so the reload shows the row as it was loaded, and the other session's change stays. But inside a locked call, that transaction
- * is **lowered**: it is a savepoint under READ COMMITTED.
+ * `save()` reloads its row, and writes each column that differs from the entity. On these databases, a transaction that names no isolation
+ * level has REPEATABLE READ. So the reload shows the row as it was first loaded, and the other session's change stays. But inside a locked
+ * call, that transaction is **lowered**: it becomes a savepoint under READ COMMITTED. That can cause a lost update:
  *
  *     the method loads an item       stock 10
  *     a sale without the key         stock 9
@@ -30,7 +30,10 @@ interface CheckedLink {
   send(sql: string): Promise<unknown>;
 }
 
-/** The arguments of TypeORM's `broadcastBeforeUpdateEvent`. TypeORM awaits the `promises` before it writes. Only `save()` passes `reloaded`. */
+/**
+ * The arguments of TypeORM's `broadcastBeforeUpdateEvent`. TypeORM awaits `result.promises` before it writes. Only `save()` passes
+ * `reloaded`.
+ */
 export type UpdateEvent = [
   result: { readonly promises: unknown[] },
   metadata: EntityMetadata,
@@ -39,10 +42,10 @@ export type UpdateEvent = [
   written?: readonly Column[],
 ];
 
-/** By the savepoints of lowered transactions. */
+/** The check of each lowered transaction, by that transaction's savepoint. */
 const checks = new WeakMap<Level, StaleSaveCheck>();
 
-/** The check of the lowered transaction in which a runner's queries run, if any. */
+/** Returns the check of the lowered transaction in which a runner's queries run. Undefined outside such a transaction. */
 export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   if (!isJoined(runner) || runner.joinedTransaction.openSavepoints === 0) return undefined;
   const level = levelOf(handleRegistry.get(runner) ?? { transaction: runner.joinedTransaction });
@@ -50,16 +53,18 @@ export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   return scope && checks.get(scope);
 }
 
-/** Gives each lowered transaction of one locked call its check. */
+/** Creates a {@link StaleSaveCheck} for each lowered transaction in one locked call. */
 export class StaleSaveChecks {
   private periods: ReadPeriods | undefined;
 
   constructor(private readonly link: CheckedLink) {}
 
   /**
-   * @param scope - the savepoint of a transaction that the method has just begun
-   * @param isolation - a text if the method has named a level
-   * @param connection - that of the driver
+   * Called when the locked method has begun a transaction. Adds a check if that transaction would have kept a snapshot without the lock.
+   *
+   * @param scope - the savepoint that the transaction has become
+   * @param isolation - a string if the method has named an isolation level
+   * @param connection - the connection of `mysql2`
    */
   begin(scope: Level, isolation: unknown, connection: object): void {
     const { link } = this;
@@ -69,7 +74,10 @@ export class StaleSaveChecks {
     if (this.periods !== undefined) checks.set(scope, new StaleSaveCheck(link, this.periods));
   }
 
-  /** Under a nested lock, the method may read the row again, and mean the value that it then sets. */
+  /**
+   * Ends the current read period when the method takes a nested lock. Under that lock, the method may read the row again, and then set the
+   * old value on purpose.
+   */
   noteNestedLock(): void {
     this.periods?.endCurrent();
   }
@@ -78,7 +86,7 @@ export class StaleSaveChecks {
 /** The check of one lowered transaction. */
 export class StaleSaveCheck {
   private readonly loads = new WeakMap<object, LoadedValues>();
-  /** For the entities that have all columns of their row: the period in which their query began. */
+  /** The read period in which each entity's query began. Only entities that were loaded with all their columns are here. */
   private readonly loadedIn = new WeakMap<object, ReadPeriod>();
 
   constructor(
@@ -86,7 +94,7 @@ export class StaleSaveCheck {
     private readonly periods: ReadPeriods,
   ) {}
 
-  /** Runs a query that makes entities. {@link noteLoad} is called meanwhile. */
+  /** Runs a query that loads entities, and records their read period. TypeORM's load event calls {@link noteLoad} in the meantime. */
   async watchQuery<Answer extends { readonly entities: readonly object[] }>(
     builder: SelectBuilder,
     run: () => Promise<Answer>,
@@ -103,16 +111,17 @@ export class StaleSaveCheck {
     for (const entity of entities) this.loads.set(entity, new LoadedValues(metadata, entity));
   }
 
-  /** Makes a suspect update wait for the verdict. All other updates go on at once. */
+  /** Called before TypeORM writes an update. If the update looks stale, it waits for {@link rejectIfStale}. Any other goes on at once. */
   checkUpdate(event: UpdateEvent): void {
     const [{ promises }, , entity] = event;
-    // The row was reloaded in this period. A later write, such as that of an audit subscriber, can't explain its values.
+    // `save()` has just reloaded the row, in the current period. The period is read now, because a later write, such as that of an audit
+    // subscriber, can't explain the reloaded values.
     const period = this.periods.current;
     if (entity === undefined || this.loadedIn.get(entity) !== period) return;
     if (this.staleColumnsOf(event).length === 0) return;
-    // The application's hooks come first, because a subscriber may take the newer value over.
+    // The application's hooks run first, because a subscriber may copy the newer value into the entity.
     const judging = Promise.all(promises).then(() => this.judge(event, period));
-    // TypeORM awaits nothing if the hook of a later entity throws at once.
+    // If the hook of a later entity throws synchronously, TypeORM never awaits this promise. Its rejection would then be unhandled.
     judging.catch(() => undefined);
     promises.push(judging);
   }
@@ -123,11 +132,14 @@ export class StaleSaveCheck {
     return (row && this.loads.get(entity)?.staleColumns(entity, row, written)) ?? [];
   }
 
-  /** Fails the whole call, because a method that catches the error would succeed without its edit. */
+  /**
+   * Fails the whole call if the update is certainly stale. Throwing is not enough, because a method that catches the error would then
+   * succeed without its edit.
+   */
   private async judge(event: UpdateEvent, period: ReadPeriod): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;
     const isCertain = await this.isCertain(period).catch(() => false);
-    // Parallel code may have changed the entity while the database was asked.
+    // The columns are compared again, because parallel code may have changed the entity during the queries of `isCertain`.
     const stale = this.staleColumnsOf(event);
     if (!isCertain || stale.length === 0) return;
     const { transaction } = this.link;
@@ -136,7 +148,10 @@ export class StaleSaveCheck {
     throw refusal;
   }
 
-  /** Asks what the statements don't show. It asks only now, so that other calls send nothing for the check. */
+  /**
+   * Queries the database for what the statements don't show: the default isolation level, and functions or views that may write. This
+   * happens only for a suspect update, so that the check costs other calls no query.
+   */
   private async isCertain(period: ReadPeriod): Promise<boolean> {
     const { link } = this;
     const { source, transaction } = link;
@@ -146,7 +161,7 @@ export class StaleSaveCheck {
   }
 }
 
-/** The level of transactions that name none. Undefined until the database has been asked. */
+/** The isolation level of transactions that name none. Undefined if the options don't say, and the database has not been queried yet. */
 function knownIsolationOf({ dataSource, defaultIsolation }: DataSourceRecord): unknown {
   return dataSource.options.isolationLevel ?? defaultIsolation;
 }
