@@ -1,6 +1,7 @@
 /**
- * Ends a query that waits for its own caller: the transaction around its code has locked the row on another connection, and awaits
- * that query. PostgreSQL sees no deadlock there, and would wait for ever. MySQL and MariaDB have `innodb_lock_wait_timeout`.
+ * Cancels a query that waits for its own caller. Suppose that a transaction has locked a row, and its code then awaits a query that needs
+ * the same row on another connection. PostgreSQL sees no deadlock there, and would wait for ever. MySQL and MariaDB need no help, because
+ * they have `innodb_lock_wait_timeout`.
  *
  * With other clients than TypeORM, such a query hangs, and `slow-wait-warning.ts` warns after half of `waitTime`.
  */
@@ -10,10 +11,12 @@ import { serverOf, sessionOf } from '../drivers/pg.js';
 import type { Runner } from '../internals/private-members.js';
 import type { RunnerLink } from '../runners/runner-link.js';
 
-/** If an idle transaction blocks a query of its own code for this long, it is taken to await that query. */
+/** If an idle transaction blocks a query of its own code for this long, the library assumes that the code awaits that query. */
 const MAX_BLOCKED_MS = 5_000;
 
 /**
+ * Sends a query, and cancels it if the transaction `around` its code blocks it.
+ *
  * @param runner - the runner of the query, on PostgreSQL
  * @param advice - the end of the error's message
  */
@@ -28,7 +31,7 @@ export async function failIfBlocked<T>(
   let cancelling: Promise<unknown> | undefined;
   const cancel = async (): Promise<unknown> => {
     const [own, blocked] = [await around.connect(), await runner.connect()];
-    // On another server, the number of the query's session would name a stranger.
+    // If the query runs on another server, its process id would name an unrelated session on the transaction's server.
     if (serverOf(own) !== serverOf(blocked)) return [];
     const sql = cancelIfBlockedBy(sessionOf(own), sessionOf(blocked));
     return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));

@@ -1,6 +1,6 @@
 /**
- * `REQUIRES_NEW` and `NESTED` of `typeorm-transactional` ask for a transaction that outlives the rollback of the one around it. In a
- * transactional call they get only a savepoint, so they are refused if they write.
+ * Rejects `REQUIRES_NEW` and `NESTED` of `typeorm-transactional` where they can't work. Both request a transaction that survives the
+ * rollback of the outer one. Inside a transactional call they get only a savepoint, so such a transaction fails if it writes.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
@@ -11,8 +11,8 @@ import { runnerLinkOf } from '../runners/runner-link.js';
 type Work = (manager: Manager) => Promise<unknown>;
 
 /**
- * Wraps the callback of a `dataSource.transaction()` that becomes a savepoint. The propagation is unknown here. But only those two
- * make that package replace a manager that it has already.
+ * Wraps the callback of a `dataSource.transaction()` that becomes a savepoint. The propagation mode can't be read here. But only
+ * `REQUIRES_NEW` and `NESTED` make `typeorm-transactional` replace a manager that its context already has, so the wrapper looks for that.
  */
 export function unlessIndependent(transaction: Transaction, work: Work): Work {
   const { source } = runnerLinkOf(transaction);

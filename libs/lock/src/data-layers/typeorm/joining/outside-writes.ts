@@ -1,4 +1,7 @@
-/** The writes of a transactional call that would run outside its transaction: on another connection, or after its end. */
+/**
+ * Rejects or warns of the writes of a transactional call that would run outside its transaction, either on another connection or after the
+ * transaction's end. The call's rollback would not undo such a write.
+ */
 import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lock-error.js';
 import {
   currentFrame,
@@ -13,7 +16,10 @@ import { isJoined, recordOf } from '../internals/data-source-record.js';
 import { runnerBehind, sourceOf, type Manager, type Runner } from '../internals/private-members.js';
 import { isRunnerLink } from '../runners/runner-link.js';
 
-/** Other statements may belong to the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` do. */
+/**
+ * The statements that are rejected outside the call's transaction. Other statements pass, because they may be meant for the runner's own
+ * session, as `SELECT GET_LOCK(…)` and `RESET ROLE` are.
+ */
 const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
 
 /** The methods of a broadcaster that run entity hooks. */
@@ -21,7 +27,11 @@ export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recov
   .flatMap((event) => [`broadcastBefore${event}Event`, `broadcastAfter${event}Event`])
   .concat('broadcastLoadEvent');
 
-/** A subscriber may pass on the manager of its event. After `insert()` or `update()`, that has a runner without a transaction. */
+/**
+ * Runs entity hooks, and marks their async context with the runner of their event. A subscriber may pass `event.manager` to a locked
+ * method. After `insert()` or `update()`, that manager has a runner without a transaction. The mark lets writes through that runner pass
+ * {@link refusalOfOutsideWrite} with only a warning.
+ */
 export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
   if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return tell();
   const hooks = {
@@ -35,10 +45,11 @@ export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
 }
 
 /**
- * Refuses such a write if it could have run in the call's transaction: its runner is older than the call, or belongs to a copy of the
- * data source. Warns of the others, which miss an ordinary transaction too.
+ * Checks a statement that a transactional call sends on another connection. Returns an error for a write that could have run in the call's
+ * transaction, because its runner is older than the call, or belongs to a copy of the data source. Other writes only get a warning, because
+ * they would miss an ordinary transaction, too.
  *
- * @param own - the last transaction of its runner
+ * @param own - the last transaction of the statement's runner
  * @param call - the level of the transactional call
  */
 export function refusalOfOutsideWrite(
@@ -55,11 +66,12 @@ export function refusalOfOutsideWrite(
     isRunnerLink(link) &&
     link.source.dataSource.driver === record.dataSource.driver &&
     !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
-    // A transaction that the application has begun there has a rollback of its own.
+    // A transaction that the application has begun on that runner is allowed, because it has its own rollback.
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));
   if (!isRefused) {
-    // The data source of the write may be a copy that lives for one request, as that of `@avallone-io/rls` does.
+    // The call's data source remembers the warning, because that of the write may be a copy that lives for only one request, as with
+    // `@avallone-io/rls`.
     (link.source ?? record).warnOnce(
       `${label} writes through a data source or query runner outside its transaction, so that write is neither fenced nor rolled ` +
         'back. Name that data source in the option transaction, or pass that query runner as an argument of the method. ' +
@@ -80,7 +92,10 @@ export function refusalOfOutsideWrite(
 
 const SAVE_OUTSIDE: TreeNode = { kind: 'step', isOver: false };
 
-/** Runs a `save()` or `remove()`. Outside the call's transaction it begins one, which must not count as the application's own. */
+/**
+ * Runs a `save()` or `remove()`. If the save runs outside the call's transaction, TypeORM begins a transaction for it. This marks the save,
+ * so that {@link refusalOfOutsideWrite} doesn't take that transaction for one that the application has begun on purpose.
+ */
 export function markingSave<T>(manager: Manager, save: () => T): T {
   if (levelAround()?.joinsAllQueries !== true) return save();
   const runner = manager.queryRunner;

@@ -1,7 +1,8 @@
 /**
- * `pg` never sends a statement that meets its `query_timeout` behind a slow query. If that was to end an application's transaction,
- * TypeORM would give the open transaction back to the pool, and the next user would commit it. So such a connection is ended at its
- * release. Until then it stays, because the application may repeat the statement on its query runner.
+ * Handles a COMMIT or ROLLBACK that `pg` has never sent. That happens if the statement reaches its `query_timeout` while it waits behind a
+ * slow query. TypeORM would then release the connection with the application's transaction still open, and the connection's next user would
+ * commit that transaction. So such a connection is ended at its release. Until then it stays open, because the application may repeat the
+ * statement on its query runner.
  */
 import { Logger } from '../../../utils/logger.js';
 import { isUnanswered } from '../../../transactions/state/failures.js';
@@ -11,16 +12,16 @@ import type { Runner } from '../internals/private-members.js';
 
 interface OpenTransaction {
   readonly connection: DriverConnection;
-  /** The first ROLLBACK TO that has timed out, until it is repeated. */
+  /** The SQL of the first ROLLBACK TO that has timed out. It is cleared when the application repeats that statement with success. */
   owed?: string;
   isRepeated?: boolean;
 }
 
-/** The transactions that may still be open. */
+/** For each runner whose COMMIT or ROLLBACK has timed out, the transaction that may still be open. */
 const unanswered = new WeakMap<Runner, OpenTransaction>();
 
 /**
- * Passes the answer on.
+ * Watches the response to a statement that ends a transaction or undoes a savepoint, and records a timeout. The response is passed on.
  *
  * @param end - COMMIT, ROLLBACK, or the text of a ROLLBACK TO
  */
@@ -40,15 +41,16 @@ export async function watchEnd(runner: Runner, end: string, answer: Promise<unkn
       owed: unanswered.get(runner)?.owed ?? (isPartial ? end : undefined),
     });
     if (runner.isReleased) discardIfUnanswered(runner);
-    // This one has no time-out, so the runner's later writes come after it.
+    // The library repeats the ROLLBACK without a timeout, so that the runner's later writes come after it.
     else if (end === 'ROLLBACK') connection.run(end).catch(() => undefined);
     throw error;
   }
 }
 
 /**
- * Fails a commit that would keep what the application has failed to undo. After a failed nested rollback, a newer TypeORM still counts
- * that savepoint, so its next commit is only the RELEASE of it. TypeORM 0.3.20 doesn't count it.
+ * Ends the connection before a commit that would store what a timed-out ROLLBACK TO should have undone. That commit can take two forms. A
+ * newer TypeORM still counts the savepoint after its failed rollback, so the next commit is only the RELEASE of that savepoint. TypeORM
+ * 0.3.20 doesn't count the savepoint, and sends a COMMIT.
  */
 export function discardIfRollbackOwed(runner: Runner, sql: string): void {
   const owed = unanswered.get(runner)?.owed;
@@ -57,7 +59,10 @@ export function discardIfRollbackOwed(runner: Runner, sql: string): void {
     discardIfUnanswered(runner);
 }
 
-/** Called when the runner is released. An outer rollback looks just like the repeat of a nested one, so it was allowed. */
+/**
+ * Called when the runner is released. Warns if the outer transaction was never ended after a nested rollback timed out. The library can't
+ * prevent that, because the outer rollback sends the same SQL as a repeat of the nested one.
+ */
 export function warnIfLeftOpen(runner: Runner): void {
   if (unanswered.get(runner)?.isRepeated !== true) return;
   new Logger('DistributedLock').warn(
@@ -66,7 +71,7 @@ export function warnIfLeftOpen(runner: Runner): void {
   );
 }
 
-/** Called just before the runner's connection goes back to the pool. */
+/** Ends the runner's connection if its transaction may still be open. Called just before that connection goes back to the pool. */
 export function discardIfUnanswered(runner: Runner): void {
   void unanswered.get(runner)?.connection.destroy();
   unanswered.delete(runner);

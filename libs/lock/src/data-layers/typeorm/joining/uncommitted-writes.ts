@@ -10,17 +10,22 @@ import {
   type SqlFamily,
 } from '../../../sql/statements.js';
 
-/** What locked calls have written in an application's transaction, and under which keys. Queries on other connections can't see it. */
+/**
+ * Records which tables locked calls have written in an application's transaction, and under which keys. A query on another connection can't
+ * see those writes until the commit, so `unjoined-queries.ts` uses this record to decide whether the query must join.
+ */
 export class LockedWrites {
-  /** Undefined stands for the tables that the text of a write doesn't show. */
+  /**
+   * For each written table, the keys under which it was written. The entry `undefined` stands for tables that a write's SQL doesn't show.
+   */
   private readonly tables = new Map<string | undefined, Set<string>>();
-  /** The texts of those writes. */
+  /** The SQL of the writes whose table is unknown. */
   private readonly unknown = new Set<string>();
-  /** The keys under which a read has joined, because it may have needed one of those. */
+  /** The keys under which a read has joined the transaction, because the read may have needed a write to an unknown table. */
   private readonly readUnder = new Set<string>();
-  /** The {@link namesIn} those of these reads that have locked their rows. */
+  /** For each such joined read that has locked its rows, the names in its SQL: see {@link namesIn}. */
   private readonly lockingReads = new Set<string>();
-  /** The {@link namesIn} the reads that have written if they call a function that does. */
+  /** The reads that call a function, which may turn out to write. Each is stored as the names in its SQL, with the keys that were held. */
   private readonly reads = new Map<string, Set<string>>();
 
   constructor(private readonly family: SqlFamily) {}
@@ -54,7 +59,9 @@ export class LockedWrites {
     if (table === undefined) this.unknown.add(sql);
   }
 
-  /** Whether a write on another connection would wait for the rows of such a read, and so for its own caller. */
+  /**
+   * Whether a joined read may have locked rows of this table. A write on another connection would wait for them, and so for its own caller.
+   */
   blocksWriteTo(table: string): boolean {
     return [...this.lockingReads].some((read) => mayRead(read, table));
   }
@@ -65,7 +72,10 @@ export class LockedWrites {
     for (const key of keys) if (this.tables.get(undefined)?.has(key) === true) this.readUnder.add(key);
   }
 
-  /** Whether a write under a key may build on an unknown write: a read under that key has seen it, and both may have one table. */
+  /**
+   * Whether a write under a key may build on an uncommitted write to an unknown table. That is so if a read under the key has seen the
+   * earlier write, and both writes may be to the same table.
+   */
   mayBeContinuedBy(sql: string, key: string): boolean {
     if (!this.readUnder.has(key)) return false;
     const table = tableWrittenBy(sql);
@@ -80,12 +90,12 @@ export class LockedWrites {
     return [...this.tables.values(), ...this.reads.values()].some((keys) => keys.has(key));
   }
 
-  /** Whether a statement names one of the known tables. */
+  /** Whether a statement names one of the tables that are known to be written. */
   areNamedIn(sql: string): boolean {
     return [...this.tables.keys()].some((table) => table !== undefined && mayRead(sql, table));
   }
 
-  /** Whether a read may miss what was written under a key. */
+  /** Whether a read on another connection may miss what was written under this key. */
   mayBeMissedBy(sql: string, key: string): boolean {
     return [...this.tables].some(
       ([table, keys]) => keys.has(key) && (table === undefined || mayRead(sql, table)),

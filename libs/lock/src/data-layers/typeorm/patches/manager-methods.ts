@@ -1,6 +1,6 @@
 /**
- * What the patched `transaction()`, `save()` and `remove()` of an `EntityManager` do. Inside a transactional call, they must run in the
- * call's transaction, where TypeORM would begin another on a second connection. `../patches.ts` lists the patches.
+ * The bodies of the patched `transaction()`, `save()` and `remove()` of an `EntityManager`. Inside a transactional call, these methods must
+ * run in the call's transaction. TypeORM alone would begin another transaction on a second connection. `patches.ts` lists the patches.
  */
 import { currentFrame, holderAround, runInside } from '../../../core/call-tree/frames.js';
 import { hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
@@ -38,7 +38,7 @@ export function runTransaction(
         request.with(request.indexOf(work), inside),
       ),
     );
-  // The query runners of other databases are not patched, so the callback is all that shows the transaction.
+  // On other databases, query runners are not patched, so the library sees the transaction only through its callback.
   if (record.family === undefined)
     return new Transaction({ source: record, begunBy: 'application' }).ending.around(begin, work);
   const afresh = (): Promise<unknown> =>
@@ -54,7 +54,7 @@ export function runTransaction(
   return runnerLinkOf(transaction).throughRunner(runner, savepoint ?? transaction.root, nest);
 }
 
-/** A manager has the proxy of its data source, if that proxy has created it. */
+/** The record of a manager's data source. If a proxy of the data source has created the manager, the manager refers to that proxy. */
 function recordOfManager(manager: Manager): DataSourceRecord {
   return recordOf(sourceInUse(sourceOf(manager)));
 }
@@ -73,10 +73,11 @@ function transactionAround(manager: Manager, record: DataSourceRecord): HandleTa
 }
 
 /**
- * Runs work in a savepoint, or `afresh` if the transaction was committed first.
+ * Runs the callback of a `transaction()` in a savepoint. If the outer transaction was committed first, this calls `afresh` instead, which
+ * begins an ordinary transaction.
  *
- * @param isOfSource - whether TypeORM would have made a runner for it. Subscribers then get one too, and hear of its commit at the
- * call's end, unless the link `hasEvents`.
+ * @param isOfSource - whether the manager has no runner, as in `dataSource.transaction()`, so that TypeORM would create one. Subscribers
+ *   then see a new runner here too, and get its commit event at the call's end, unless the link `hasEvents`.
  */
 async function runNested(
   around: HandleTarget,
@@ -90,7 +91,7 @@ async function runNested(
   const { createJoinedRunner, dataSource } = link.source;
   const needsRunner =
     isOfSource &&
-    // The application's own runner must keep its tenant, if the callback uses it.
+    // In an application's transaction, the callback may also use the application's own runner, which must keep its own tenant.
     (dataSource.subscribers.length > 0 || link.begunBy === 'application') &&
     transaction.isOpen &&
     !link.hasWrappedEnd &&
@@ -101,7 +102,7 @@ async function runNested(
   const level = await (own?.begin(isolation, false) ??
     link.beginNested(runner, isolation, levelOf(around), false, onBegun));
   if (level === undefined) return afresh();
-  // This manager belongs to the savepoint in any async context. So does its `queryRunner`, if the callback itself reads that property.
+  // This manager belongs to the savepoint in any async context. Its `queryRunner` does too, if the callback itself reads that property.
   const manager = savepointManager(runner.manager, { transaction, savepoint: level });
   try {
     const running = transaction.enter(() => work(manager), false, level);
@@ -111,7 +112,7 @@ async function runNested(
     if (transaction.isUnderLock) for (const delay of delayHooks) delay?.();
     return result;
   } catch (error) {
-    // MySQL has rolled back everything, and would answer ROLLBACK TO only with a missing savepoint.
+    // After a deadlock, MySQL has rolled back the whole transaction. A ROLLBACK TO would only report a missing savepoint.
     const isLocked = transaction.hasLocks || holderAround(currentFrame()) !== undefined;
     if (isLocked && transaction.begunBy !== 'lock' && hasCode(error, DEADLOCK))
       transaction.fail(error as Error);
@@ -122,9 +123,10 @@ async function runNested(
 }
 
 /**
- * Gives a `save()` or `remove()` its joined runner from outside, because only its promise tells that it has failed.
+ * Runs a `save()` or `remove()`. In a transactional call, the save gets its joined runner here, before TypeORM would create one. The runner
+ * must know whether the save has failed, and only the save's promise shows that.
  *
- * In a transactional call, it creates no savepoint, which spares two round trips.
+ * In a transactional call, the save creates no savepoint, which spares two round trips.
  */
 export function runSave(manager: Manager, save: (manager: Manager) => Promise<unknown>): Promise<unknown> {
   const given = manager.queryRunner;

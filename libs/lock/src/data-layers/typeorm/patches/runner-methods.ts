@@ -1,4 +1,4 @@
-/** What the patched methods of a `QueryRunner` do. `../patches.ts` says why. */
+/** The bodies of the patched methods of a `QueryRunner`. `patches.ts` says why each method is patched. */
 import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
 import { enterManual, hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
@@ -20,10 +20,13 @@ import { sendUnjoined } from '../joining/unjoined-queries.js';
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
 type Native<T> = (runner: Runner, sql: string) => Promise<T>;
 
-/** True while `transaction()` begins its transaction. It does so before its first `await`. */
+/** True while TypeORM's `transaction()` calls `startTransaction()`. A flag is enough, because that happens before the first `await`. */
 let isAroundCallback = false;
 
-/** Calls TypeORM's own `transaction()`. Its callback shows the transaction to locked calls, so it isn't a manual one. */
+/**
+ * Calls TypeORM's own `transaction()`, and marks the transaction that it begins as not manual. Locked calls find such a transaction through
+ * its callback.
+ */
 export function aroundCallback<T>(begin: () => T): T {
   isAroundCallback = true;
   try {
@@ -33,7 +36,12 @@ export function aroundCallback<T>(begin: () => T): T {
   }
 }
 
-/** @param query - TypeORM's own `query` of the runner */
+/**
+ * Creates the link for a transaction that the application begins on this runner. Returns undefined for a nested transaction, for that of a
+ * lock, and on a data source that is not patched.
+ *
+ * @param query - TypeORM's own `query` of the runner
+ */
 export function noteBegin(
   runner: Runner,
   isolation: string | undefined,
@@ -54,13 +62,17 @@ export function noteBegin(
   return link;
 }
 
-/** The transaction of the call that has taken its connection with this runner. */
+/** If a locked call has taken its connection with this runner, returns that call's transaction. */
 function callOf(runner: Runner): Transaction | undefined {
   const transaction = handleRegistry.get(runner)?.transaction;
   return transaction?.begunBy === 'lock' ? transaction : undefined;
 }
 
-/** @param query - a text, or a query object of the driver */
+/**
+ * Routes each query of a runner through the guards, and then to the transaction or connection in which it must run.
+ *
+ * @param query - the SQL, or a query object of the driver
+ */
 export function sendQuery(
   runner: Runner,
   query: string,
@@ -100,13 +112,13 @@ export function sendQuery(
   const end = plainEndOf(sql, family);
   if (end === 'ROLLBACK') return route();
   if (end === undefined) {
-    // A lock that the transaction comes to keep doesn't end before it.
+    // This needn't be awaited, because a lock that the transaction begins to keep can't end before the transaction does.
     void own?.keepUnseenLocks()?.catch(() => undefined);
     return sendToGate(sent, route);
   }
   let isSent = false;
   return commitGuarded(sent, () => ((isSent = true), route())).catch(async (error: unknown) => {
-    // After a failed COMMIT, its code may release the connection without a rollback.
+    // A guard has rejected the COMMIT. The library rolls back, because the application may release the connection without a rollback.
     if (!isSent) await sendQuery(runner, 'ROLLBACK', undefined, native);
     throw error;
   });
@@ -128,7 +140,8 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   const link = applicationLinkOf(runner);
   if (link === undefined) return release();
   const { isCommitted, isUnderLock, root } = link.transaction;
-  // V8 keeps TypeORM's runners for long, and would keep the transaction with them. That cost each one 10 microseconds.
+  // The runner's reference to its finished transaction is replaced. V8 keeps TypeORM's runners in memory for long, and keeping the
+  // transaction with them costs 10 microseconds per transaction.
   if (isCommitted && !isUnderLock && root.isForgotten) carry(runner, COMMITTED);
   warnIfLeftOpen(runner);
   const giveBack = (): Promise<void> => {
@@ -138,7 +151,7 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   return link.released()?.then(giveBack) ?? giveBack();
 }
 
-/** Stands for all transactions that were committed without a lock. */
+/** One shared target for the runners of all transactions that were committed without a lock. */
 const COMMITTED: HandleTarget = { transaction: new Transaction({ begunBy: 'application' }) };
 void COMMITTED.transaction.end(true);
 

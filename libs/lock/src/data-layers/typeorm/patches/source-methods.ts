@@ -1,4 +1,4 @@
-/** What the patched `createQueryRunner` of a `DataSource` does. `../patches.ts` says why. */
+/** The body of the patched `createQueryRunner` of a `DataSource`. `patches.ts` says why that method is patched. */
 import { types } from 'node:util';
 import { makeRoomIn } from '../../../transactions/outside-work.js';
 import { isInsideLock, levelAround } from '../../../transactions/state/transaction.js';
@@ -11,7 +11,7 @@ import { runnerLinkOf } from '../runners/runner-link.js';
 /**
  * @param used - the data source of the record, or a proxy or copy of it
  * @param native - TypeORM's own method, or a wrapper of the application
- * @param isLate - whether the application has added that wrapper after the start
+ * @param isLate - whether the application has added that wrapper after startup
  */
 export function createRunner(
   record: DataSourceRecord,
@@ -34,7 +34,10 @@ export function createRunner(
   return runner;
 }
 
-/** A copy with runners of its own prepares their connections itself, so it can't share that of a call. */
+/**
+ * Whether a copy of a data source creates the same runners as the original. If not, the copy prepares its connections itself, for example
+ * for a tenant, so it can't share the connection of a call.
+ */
 function makesSameRunners(copy: Source, original: Source): boolean {
   return copy.driver === original.driver && copy.createQueryRunner === original.createQueryRunner;
 }

@@ -2,10 +2,10 @@ import { callsAround } from '../../../core/call/holding-call.js';
 import { andFinally } from '../../../utils/promises.js';
 
 /**
- * Keeps the locks around a write until it has ended, also if its method doesn't await it. Call it where the write is asked for,
- * because its first query may come after the method's end.
+ * Keeps the running code's locks until a write has ended, even if the locked method doesn't await that write. Call this where the
+ * application starts the write, because the write's first query may come only after the method's end.
  *
- * Returns another promise, so that Node still reports an error that the application doesn't handle.
+ * The result is a new promise, so that Node still reports a rejection that the application doesn't handle.
  */
 export function keepingLocks<T>(write: Promise<T>): Promise<T> {
   const ends: (() => void)[] = [];

@@ -7,11 +7,13 @@ import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 
 /**
- * Keeps the async context of a runner's commit for its delayed end event, because subscribers may collect events there. Only the
- * application's part of that context comes back. The transactions in it are over by then, and the event counts as an end hook.
+ * Captures the async context in which the locked method commits a query runner. Subscribers get the event of that commit only after the
+ * call's real end, and may collect their own events in that context. The returned function runs the broadcast in the application's part of
+ * the context. The transactions that the context had are over by then, and the broadcast counts as an end hook.
  *
- * That event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone. There is none if
- * the database never answered the commit. It names the method's runner, now inactive, and comes before the call's own event.
+ * The event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone. There is no event if
+ * the database never responded to the commit. The event names the method's runner, which is inactive by then, and comes before the call's
+ * own event.
  */
 export function keepCommitContext(record: DataSourceRecord): Placement {
   const context = new AsyncResource('DistributedLockCommit');

@@ -1,3 +1,4 @@
+/** Defers the `afterTransactionCommit` event of a transaction inside a locked call until the call's own transaction has ended. */
 import type { Level } from '../../../transactions/state/level.js';
 import type { SubscriberEvent } from '../internals/private-members.js';
 
@@ -7,7 +8,7 @@ export function isEndEvent(event: SubscriberEvent): event is EndEvent {
   return event === 'AfterTransactionCommit' || event === 'AfterTransactionRollback';
 }
 
-/** Tells the subscribers of an event on one runner. */
+/** Broadcasts an end event to the subscribers, on one runner. */
 export type TellEnd = (event: EndEvent) => Promise<void>;
 
 export interface RunnerCommit {
@@ -16,21 +17,26 @@ export interface RunnerCommit {
 }
 
 interface PendingEnd extends RunnerCommit {
-  /** TypeORM's depth on the application's runner. The savepoints of its `startTransaction()` are no levels. */
+  /**
+   * TypeORM's `transactionDepth` of the application's runner around this commit. A nested `startTransaction()` on that runner creates no
+   * `Level`, so only the depth shows which of its rollbacks undoes this commit.
+   */
   depth: number;
   isUndone: boolean;
 }
 
 /**
- * The outermost commits of the joined runners of one transaction. Each has only released a savepoint, and an event bus must not take
- * that for the end. So subscribers hear of them when the transaction has ended: a commit if the rows are stored, and else a rollback.
+ * The deferred end events of one transaction. When a joined runner commits its outermost transaction, it only releases a savepoint. A
+ * subscriber that publishes events after a commit must not do so yet. So subscribers get the event when the real transaction has ended: a
+ * commit event if the rows were stored, and otherwise a rollback event.
  */
 export class PendingEnds {
   private readonly ends: PendingEnd[] = [];
 
   /**
-   * @param isOwnFirst - whether the transaction's own end is told first, because its events are older than those of the runners. That
-   * must be false if its hooks may have to reset a tenant of the session: they must be the last to use the connection.
+   * @param isOwnFirst - whether the real transaction's end is broadcast first, because subscribers have collected older events on its
+   *   runner. It must return false if that transaction's hooks may have to reset the session's tenant, because those hooks must be the last
+   *   to use the connection.
    */
   constructor(private readonly isOwnFirst: () => boolean) {}
 
@@ -38,7 +44,10 @@ export class PendingEnds {
     this.ends.push({ ...commit, depth, isUndone: false });
   }
 
-  /** A nested transaction of the application's runner has ended, and left that runner at this depth. */
+  /**
+   * Called when a nested transaction of the application's runner has ended, and left the runner at this depth. A rollback undoes the
+   * commits that were inside it.
+   */
   noteNestedEnd(event: EndEvent, depth: number): void {
     for (const end of this.ends) {
       if (end.depth <= depth) continue;
@@ -48,9 +57,9 @@ export class PendingEnds {
   }
 
   /**
-   * Tells all of them, and then rejects with the first error of a subscriber.
+   * Broadcasts all deferred events, even if a subscriber throws. Then rejects with the first error of a subscriber.
    *
-   * @param tellOwn - tells the end of the transaction itself
+   * @param broadcastOwn - broadcasts the end of the real transaction
    */
   async tell(tellOwn?: () => Promise<void>): Promise<void> {
     const errors: unknown[] = [];

@@ -1,4 +1,7 @@
-/** The async contexts in which other libraries keep the manager of a transaction. All private parts of `typeorm-transactional` are here. */
+/**
+ * Reads the async contexts in which `typeorm-transactional` and `@nestjs-cls/transactional` keep the manager of the current transaction.
+ * Everything private that the library uses of `typeorm-transactional` is in this file.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
 import { afterCommit } from '../../../core/context/after-commit.js';
@@ -9,7 +12,7 @@ import type { Transaction } from '../../../transactions/state/transaction.js';
 import type { DataSourceRecord, ManagerContext } from '../internals/data-source-record.js';
 import type { Manager, Source } from '../internals/private-members.js';
 
-/** Where `typeorm-transactional` notes the name of a data source. It may do so after the start. */
+/** The property in which `typeorm-transactional` stores the name of a data source that is registered with it, perhaps after startup. */
 const NAME_PROPERTY = '@transactional/data-source';
 
 const NONE: readonly ManagerContext[] = [];
@@ -28,7 +31,7 @@ export function transactionOfManager(manager: object): Transaction | undefined {
   return handleRegistry.get((manager as Manager).queryRunner ?? manager)?.transaction;
 }
 
-/** What is used of a namespace of `cls-hooked`, the older one of its two storages. */
+/** The members of a `cls-hooked` namespace that are used here. `typeorm-transactional` uses either that or an `AsyncLocalStorage`. */
 interface Namespace {
   get(key: string): unknown;
   set(key: string, value: unknown): void;
@@ -65,7 +68,10 @@ function typeormTransactional(source: Source, name: string): ManagerContext & Am
   };
 }
 
-/** Finds the storage that a function reads. The package can't be imported, because it may be missing, and bundlers fail then. */
+/**
+ * Finds the `AsyncLocalStorage` that a function reads, by wrapping `getStore` during one call. The storage of `typeorm-transactional` can't
+ * be imported, because that package may not be installed, and bundlers would then fail.
+ */
 function storageReadBy(read: () => unknown): AsyncLocalStorage<unknown> | undefined {
   const prototype: { getStore: (this: AsyncLocalStorage<unknown>) => unknown } = AsyncLocalStorage.prototype;
   const { getStore } = prototype;

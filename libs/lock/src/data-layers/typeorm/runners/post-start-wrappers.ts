@@ -1,9 +1,10 @@
 /**
- * What a wrapper of `createQueryRunner()` gets inside a transactional call, if the application has added it after the start.
+ * An application may wrap `createQueryRunner()` after startup, and so around the library's patch. This file decides which runners such a
+ * **late wrapper** gets inside a transactional call.
  *
- * - If it wraps a step of a connection's life, it gets only the runner that has the connection. On a joined runner, it would reset the
- *   tenant in the middle of the transaction.
- * - Otherwise it gets each joined runner too, because it may give each runner another tenant.
+ * - If the wrapper replaces a lifecycle method of its runners, such as `connect` or `release`, it gets only the runner that has the
+ *   connection. On a joined runner, its `release` would reset the tenant in the middle of the transaction.
+ * - Otherwise the wrapper also gets each joined runner, because it may give each runner another tenant.
  */
 import { wrapMethod } from '../../../utils/wrap-method.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
@@ -13,19 +14,20 @@ import type { RunnerLink } from './runner-link.js';
 
 const LIFE = ['connect', 'startTransaction', 'commitTransaction', 'rollbackTransaction', 'release'] as const;
 
-/** The methods that each runner had before those wrappers got it. */
+/** The methods that each runner had before the late wrappers got it. */
 const earlyMethods = new WeakMap<
   Runner,
   { readonly query: Runner['query']; readonly life: readonly unknown[] }
 >();
 
-/** The joined runners whose `query` they have wrapped. */
+/** The joined runners whose `query` a late wrapper has wrapped. */
 const queued = new WeakSet<JoinedRunner>();
 
 export function noteEarlyMethods(runner: Runner): void {
   earlyMethods.set(runner, { query: runner.query, life: LIFE.map((name) => Reflect.get(runner, name)) });
 }
 
+/** Whether the late wrappers may get the joined runners of this transaction: see the two cases at the top of this file. */
 export function mayWrapJoinedRunners(link: RunnerLink): boolean {
   if (link.hasOtherRunners) return true;
   if (!link.transaction.isOpen) return false;
@@ -33,7 +35,10 @@ export function mayWrapJoinedRunners(link: RunnerLink): boolean {
   return earlyMethods.get(host)?.life.every((method, index) => method === host[LIFE[index]]) === true;
 }
 
-/** Gives a wrapper of `query` the connection for all its statements, so that a parallel query can't reset its tenant. */
+/**
+ * If a late wrapper has wrapped a joined runner's `query`, this queues each call of that `query` as one unit. The wrapper may first set a
+ * tenant and then send the query, and a parallel query must not reset the tenant in between.
+ */
 export function queueWrappedQuery(runner: JoinedRunner): void {
   if (!Object.hasOwn(runner, 'query')) return;
   queued.add(runner);
@@ -46,7 +51,10 @@ export function queueWrappedQuery(runner: JoinedRunner): void {
   });
 }
 
-/** The host's `query`, without the wrappers that the sender has itself. */
+/**
+ * The `query` method of the host runner, for a query of `sender`. If the sender has the late wrappers itself, the host's copies of them are
+ * left out, so that they don't run twice.
+ */
 export function queryOfHost(host: Runner, sender: JoinedRunner): Runner['query'] {
   return (queued.has(sender) ? earlyMethods.get(host)?.query : undefined) ?? host.query;
 }

@@ -1,10 +1,11 @@
 /**
- * The `data` of the query runners in a transactional call. There are three rules:
+ * Manages `queryRunner.data` in a transactional call. Applications keep a tenant there, and subscribers collect events there to publish
+ * them at the commit. There are three rules:
  *
  * 1. As in TypeORM, each runner has its own `data`, and counts its own `transactionDepth`.
- * 2. A runner that has neither a transaction nor values of its own, such as that of a repository, speaks through the call's runner.
- *    So subscribers collect its events there, and publish them at the call's commit.
- * 3. Where an event could be lost all the same, the runner refuses. The texts below name those cases.
+ * 2. If a runner has neither a transaction nor values of its own, as that of a repository, subscribers see the call's runner in its place.
+ *    So they collect its events on the call's runner, and publish them at the call's commit.
+ * 3. Where an event could still be lost, the call fails. The messages at the end of this file name those cases.
  */
 import { currentFrame, nodesOf, type TreeNode } from '../../../core/call-tree/frames.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
@@ -12,9 +13,12 @@ import type { Runner } from '../internals/private-members.js';
 
 export type Data = Record<PropertyKey, unknown>;
 
-/** What the application's wrappers have put on the call's runner, such as a tenant. They don't run for joined runners, so those inherit it. */
+/**
+ * The values that the application's wrappers have put on the call's runner, such as a tenant. Those wrappers don't run for joined runners,
+ * so joined runners inherit the values from here.
+ */
 export class InheritedData {
-  /** From before any subscriber has run, so it has no events. Undefined if the wrappers have stored nothing. */
+  /** The host's `data` before any subscriber has run, so it contains no events. Undefined if the wrappers have stored nothing. */
   private ofWrappers: Data | undefined;
   private afterStart: Data | undefined;
   private properties: readonly PropertyKey[] = [];
@@ -27,7 +31,10 @@ export class InheritedData {
       this.ofWrappers = { ...data };
   }
 
-  /** The application's own runner connects during its BEGIN, between the two start hooks. */
+  /**
+   * Records the values that a wrapper of `connect()` adds to `data`. The application's own runner may connect only during its BEGIN, which
+   * is between `beforeTransactionStart` and `afterTransactionStart`.
+   */
   noteConnect(host: Runner, begin: Promise<unknown>): void {
     const known = { ...host.data };
     const note = (): void => {
@@ -43,7 +50,10 @@ export class InheritedData {
     this.properties = Reflect.ownKeys(host);
   }
 
-  /** Only a new runner shows whether the wrappers give each runner new objects, or all of them the same. */
+  /**
+   * Creates the `data` of a joined runner. It starts from a sample runner, because only a new runner shows whether the wrappers give each
+   * runner new objects, or give all runners the same ones.
+   */
   newData(): object {
     if (this.ofWrappers === undefined) return {};
     const data = (this.source.sampleRunner()?.data ?? {}) as Data;
@@ -51,12 +61,18 @@ export class InheritedData {
     return data;
   }
 
-  /** Before a runner's start hooks. Objects are left out, because they may be lists of events. */
+  /**
+   * Copies the host's custom properties to a joined runner, before that runner's start hooks. Objects are left out, because they may be
+   * lists of events.
+   */
   passProperties(host: Runner, runner: Runner): void {
     copyValues(host, runner, this.properties);
   }
 
-  /** After those hooks: what only a wrapper of `startTransaction()` sets. */
+  /**
+   * Called after a joined runner's start hooks. Copies the values that its `data` still lacks, because only a wrapper of
+   * `startTransaction()` sets them.
+   */
   passLateValues({ data }: Runner): void {
     if (this.afterStart !== undefined) copyValues(this.afterStart, Object(data) as Data);
   }
@@ -74,7 +90,7 @@ export interface RunningSave extends TreeNode {
   isOver: boolean;
   readonly runner: object;
   hasWritten: boolean;
-  /** Its option `data`, and the runner on which subscribers find that. */
+  /** The option `data` of the `save()`, and the runner on which subscribers find that data. */
   shown?: { readonly on: Runner; data: object } | undefined;
 }
 
@@ -82,17 +98,26 @@ export function isSave(node: TreeNode): node is RunningSave {
   return node.kind === 'step' && 'hasWritten' in node;
 }
 
-/** A `save()` or `remove()` that begins its transaction by itself, beside an application's transaction. */
+/**
+ * Marks the async context of a `save()` or `remove()` that begins its own transaction on another connection, while its code is inside a
+ * transaction that the application began.
+ */
 export const SAVE_BESIDE: TreeNode = { kind: 'step', isOver: false };
 
 export function isInSave(): boolean {
   return nodesOf(currentFrame()).includes(SAVE_BESIDE);
 }
 
-/** Any other `save()` or `remove()` that may begin its transaction. It counts as over, so that timers of its subscribers don't keep it. */
+/**
+ * Marks the async context of any other `save()` or `remove()` that may begin its own transaction. The node counts as over from the start,
+ * so that timers which subscribers start don't keep it in memory.
+ */
 export const SAVE_ALONE: TreeNode = { kind: 'step', isOver: true };
 
-/** Whether the running code is that of such a `save()` itself. The mark of its begin then reaches no other code. */
+/**
+ * Whether the running code is TypeORM's own code of such a `save()`. The manual-transaction node that its `startTransaction()` adds to the
+ * async context then reaches no other code.
+ */
 export function isSaveItself(): boolean {
   const node = currentFrame()?.node;
   return node === SAVE_ALONE || node === SAVE_BESIDE;
@@ -100,13 +125,17 @@ export function isSaveItself(): boolean {
 
 const showing = new WeakSet<Runner>();
 
-/** Shows the `data` of a `save()` on the runner that it speaks through. It goes by the async context, so parallel saves each have their own. */
+/**
+ * Makes the `data` of `save(entity, { data })` appear on the runner that subscribers see. Parallel saves share that runner, so its `data`
+ * becomes a getter that chooses by the async context.
+ */
 export function showData(save: RunningSave, on: Runner, data: object): void {
   save.shown = { on, data };
   if (showing.has(on)) return;
   showing.add(on);
   const own = { data: on.data };
-  // Only the innermost counts, because a subscriber's `save()` through a repository has a runner of its own in TypeORM alone.
+  // Only the innermost running save counts. If a subscriber calls `save()` on a repository, plain TypeORM would give that save a runner of
+  // its own, without the outer save's data.
   const holder = (): { data: object } => {
     const shown = nodesOf(currentFrame())
       .filter(isSave)

@@ -1,3 +1,7 @@
+/**
+ * The base class of TypeORM's two links: `LockLink` for the transaction of a lock, and `ApplicationLink` for a transaction that the
+ * application began. It has what both share: the gate for queries, the events of nested transactions, and the tenant settings.
+ */
 import { Readable } from 'node:stream';
 import { promisify } from 'node:util';
 import type { Statement } from '../../../contracts/data-layer.js';
@@ -27,24 +31,24 @@ import { RawSavepoints, RawLevels } from '../../../transactions/state/raw-savepo
 import { InheritedData } from './runner-data.js';
 import { onStandIn, tellStartAgain } from './start-hooks.js';
 
-/** Watches the connection of a transaction that has locks or fences in the database. */
+/** Watches the connection of a transaction that has locks or fences in the database. `LockSession` implements it. */
 export interface ConnectionGuard {
-  /** For errors. */
+  /** The name of the lock's strategy, for errors. */
   readonly strategy: string | undefined;
-  /** Tells its locks that they are lost. */
+  /** Tells the transaction's locks that they are lost. */
   tellLoss(loss: LockLostError): void;
-  /** Sends a query. Its answer shows whether the server still holds the transaction. */
+  /** Sends a query, and checks by its response that the server still holds the transaction. */
   send<T>(query: () => Promise<T>): Promise<T>;
   watch(stream: Readable): void;
   /** A savepoint was rolled back. */
   undone(): void;
-  /** Waits for the last query before the rollback, or ends it. */
+  /** Called before the rollback. Waits for the running query, and ends that query if it takes too long. */
   stop(): Promise<void>;
-  /** Gives an application's connection back as it came. */
+  /** Stops watching the connection of an application's transaction, and restores what the library has changed on it. */
   leave(): Promise<void>;
 }
 
-/** See `pool/ended-connection.ts`. */
+/** Lends a transaction's connection to subscribers after the transaction's end: see `pool/ended-connection.ts`. */
 export interface LateLender {
   readonly runner: Runner | undefined;
   lend(): Runner | undefined;
@@ -60,36 +64,42 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   abstract readonly begunBy: Link['begunBy'];
   /** Set once the transaction has locks or fences in the database. */
   guard: ConnectionGuard | undefined;
-  /** Absent in the transaction of a lock, which is READ COMMITTED. */
+  /** Absent in the transaction of a lock, because READ COMMITTED keeps no snapshot. */
   declare readonly snapshot?: Snapshot;
   /** The query runner that subscribers see. */
   abstract readonly runner: Runner;
-  /** Whether a late wrapper of `createQueryRunner()` answers with runners of its own. The call's queries then use those. */
+  /**
+   * Whether a wrapper that the application has put around `createQueryRunner()` after startup returns runners of its own, as in a test. The
+   * call's queries then use those runners.
+   */
   hasOtherRunners = false;
   /** Lends the connection of a call to its end hooks. */
   ended: LateLender | undefined;
   /**
-   * Counts all that may change what a query reads in it, so that `lockedRow()` knows whether the row that the lock has read is
-   * still current. NaN, which equals no earlier count, once the application has the driver's connection.
+   * Counts everything that may change what a query reads in this transaction. By this count, `lockedRow()` knows whether the row that the
+   * lock has read is still current. Once the application has the driver's connection, the count is NaN, which equals no earlier count.
    */
   uses = 0;
-  /** Undefined until the application names a savepoint in its SQL, and again after each new lock in the database. */
+  /**
+   * The savepoints that the application has begun with raw SQL on PostgreSQL. Undefined until there is one, and again after each new lock
+   * in the database.
+   */
   rawSavepoints?: RawSavepoints | undefined;
   readonly settings: TransactionSettings = new TransactionSettings(this);
   readonly hookSettings: HookSettings = new HookSettings(this);
   readonly inherited: InheritedData;
-  /** The joined runners that have begun a transaction, by their outermost savepoints. */
+  /** The joined runners that have begun a transaction. The key is the savepoint of a runner's outermost transaction. */
   owners: WeakMap<Level, Runner> | undefined;
   /**
-   * Whether subscribers may have collected events on {@link runner}. A later `dataSource.transaction()` then uses that runner. With a
-   * runner of its own, its events could not come between those of the repositories before and after it.
+   * Whether subscribers may have collected events on {@link runner}. A later `dataSource.transaction()` then uses that same runner. If it
+   * had a runner of its own, its events could not be published in order with those of the repositories before and after it.
    */
   hasEvents = false;
   readonly family: SqlFamily;
   protected pendingEnds: PendingEnds | undefined;
-  /** Undefined until a statement may have changed the session. */
+  /** What statements have changed in the database session, such as its settings. Undefined until a statement may have done so. */
   protected sessionChanges: SessionChanges | undefined;
-  /** The levels of locked calls that have sent such a statement. */
+  /** The levels of locked calls that have sent a statement which may have changed the session. */
   private changingLevels: Set<Level> | undefined;
   /** The savepoints that the application has begun by SQL, or by a nested `startTransaction()` of its own runner. */
   readonly rawLevels = new RawLevels();
@@ -103,13 +113,13 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.inherited = new InheritedData(source);
   }
 
-  /** Sends a query on its connection, without waiting in the queue. */
+  /** Sends a query on the transaction's connection, without waiting in the queue. */
   protected abstract sendNow(sql: string): Promise<unknown>;
 
-  /** A savepoint has begun that would be a transaction of its own without the lock. */
+  /** Called when a savepoint has begun that would be a separate transaction without the lock. */
   protected noteScope?(scope: Level, isolation: unknown): void;
 
-  /** The driver's connection. */
+  /** Resolves to the transaction's connection of `pg` or `mysql2`. */
   abstract connect(): Promise<unknown>;
 
   /** The runner that has taken the connection, with the application's wrappers. */
@@ -121,12 +131,18 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return isWrapped(this.host, 'query');
   }
 
-  /** Such a wrapper runs only for the host, and may look for events in its `data`. */
+  /**
+   * Whether the application has wrapped `commitTransaction()` or `release()`. Such a wrapper runs only for the host runner, and may look
+   * for events in the host's `data`.
+   */
   get hasWrappedEnd(): boolean {
     return isWrapped(this.host, 'commitTransaction') || isWrapped(this.host, 'release');
   }
 
-  /** See `start-hooks.ts`. False if the end is wrapped too, because such wrappers may count, and the stand-in has no end. */
+  /**
+   * Whether the application's wrapper of `startTransaction()` must run again for a savepoint: see `start-hooks.ts`. That is not done if the
+   * end is wrapped too, because the two wrappers may count transactions, and the stand-in runner never ends one.
+   */
   private get needsStartWrapper(): boolean {
     return isWrapped(this.host, 'startTransaction') && !this.hasWrappedEnd;
   }
@@ -148,7 +164,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.guard?.tellLoss(loss);
   }
 
-  /** The guard reads the server's status in the answer. */
+  /** Sends a statement that does nothing. The guard reads from the server's status in the response whether the transaction is open. */
   checkOpen(): Promise<unknown> {
     return this.send('DO 0');
   }
@@ -163,7 +179,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return this.watchAnswer(() => this.sendNow(sql));
   }
 
-  /** TypeORM would run the application's query hooks, which may set a tenant themselves. */
+  /** Sends a statement directly through the driver. TypeORM would run the application's query hooks, which may set a tenant themselves. */
   sendUnheard(sql: string, parameters?: unknown): Promise<unknown> {
     return this.watchAnswer(async () => {
       const client = (await this.connect()) as {
@@ -190,7 +206,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.guard?.undone();
   }
 
-  /** Counts at once, because a later read would queue behind this query. */
+  /** Counts a query in {@link uses} as soon as it is made, because a later read would have to wait for this query and see its effect. */
   noteUse(): void {
     this.uses += 1;
   }
@@ -199,7 +215,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return this.hookSettings.origin;
   }
 
-  /** The outermost `@Transactional()` method below the lock. */
+  /**
+   * Whether this savepoint is that of the outermost `@Transactional()` method inside the locked call. Such a method begins a transaction
+   * only because its library doesn't know of the call's transaction.
+   */
   mayHaveJoined(level: Level): boolean {
     if (this.begunBy !== 'lock' || chainOf(level).findLast(({ ownsSettings }) => ownsSettings) !== level)
       return false;
@@ -212,7 +231,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return this.runnerAt(level) === this.runner;
   }
 
-  /** Gives a nested call the tenant that the start hooks would give a transaction of its own. */
+  /** Called before the method of a nested call. Gives that call the tenant that the start hooks would give a transaction of its own. */
   beforeMethod(): Promise<void> | undefined {
     if (this.transaction.newestLevel === this.transaction.root) return undefined;
     if (!this.needsStartWrapper && !hasStartSubscribers(this.source)) return undefined;
@@ -220,7 +239,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
       .run((isSure) => this.runStartHooks(isSure))
       ?.then((hasOtherTenant) => {
         const [call] = callsAround();
-        // Only the lease of a mapped row has one.
+        // Only the lease of a key that locks an entity's row has a `row`. That row was locked under the outer call's tenant.
         if (!hasOtherTenant || !call.holds.some(({ granted }) => Reflect.get(granted.lease, 'row'))) return;
         throw new LockConfigurationError(
           `${call.label} has another tenant than the call around it, whose tenant has locked its row. Make that call in outsideLocks().`,
@@ -239,7 +258,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     );
   }
 
-  /** Takes each statement of which subscribers hear on {@link runner}. */
+  /** Call this with each statement whose events subscribers get on {@link runner}. A statement that may write sets {@link hasEvents}. */
   noteEvents(sql: string): void {
     if (this.hookSettings.hasStarted && this.source.dataSource.subscribers.length > 0)
       this.hasEvents ||= effectOf(sql, this.family) !== 'none';
@@ -254,7 +273,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     parameters?: unknown,
   ): Promise<T> {
     const counted = (text: string): Promise<T> => {
-      // Counts again, because a lock may have read its row while this query waited.
+      // The query is counted a second time, because a lock may have read its row while this query waited in the queue.
       this.uses += 1;
       return inside(text);
     };
@@ -271,7 +290,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
     return answer.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
-      // The guard has passed the error to the ending. It tells all on PostgreSQL, and so does the end of the connection.
+      // The guard has already passed the error to `Ending`. On PostgreSQL, or if the connection has ended, the error alone shows what is
+      // lost. After an error from MySQL or MariaDB, `Ending` must still find out whether the transaction is open.
       if (lockedIn === 'mysql' && isRefusal(error))
         await ending.handleFailedStatement(error, lockedIn, { mayBeInSavepoint: this.depth > 1 });
       throw ending.errorFor(error);
@@ -291,7 +311,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return (this.sessionChanges ??= new SessionChanges(this.family, this.source.dataSource.driver.database));
   }
 
-  /** The changes of the session, if the library may have refused their reset: after a failure, or in a call that was undone. */
+  /**
+   * The session changes that may have been left behind, because the library may have rejected the statement that resets them. That can
+   * happen after the transaction has failed, or in a call that was rolled back.
+   */
   protected get doubtfulChanges(): SessionChanges | undefined {
     const { sessionChanges, changingLevels, transaction } = this;
     if (sessionChanges === undefined || transaction.failure !== undefined) return sessionChanges;
@@ -312,15 +335,18 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Runs a statement or a begin of a runner that has a transaction. That gets the settings of its own transaction inside the callback of
-   * another, unless both have this runner.
+   * Runs a statement or a begin of a runner that has a transaction. The work gets the settings, such as the tenant, of the runner's `own`
+   * transaction, even if the code is inside the callback of another transaction. That is not needed if both transactions have this runner.
    */
   throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
     const { level } = this.transaction;
     return level === own || this.runnerAt(level) === runner ? work() : throughHandle(own, level, work);
   }
 
-  /** The runner that subscribers see for work in a level. Inside a runner's transaction it is that runner, whose rollback undoes the work. */
+  /**
+   * The runner that subscribers see for work in a level. If a joined runner's open transaction is around the level, subscribers see that
+   * runner, because its rollback undoes the work. Otherwise they see the main runner.
+   */
   runnerAt(level: Level): Runner {
     for (let each: Level | undefined = level; this.owners && each !== undefined; each = each.parent) {
       const owner = each.state === 'open' ? this.owners.get(each) : undefined;
@@ -333,7 +359,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return isJoined(runner) || this.transaction.frame?.joinsAllQueries === true;
   }
 
-  /** Tells an event of a nested transaction, in its savepoint if that is given. */
+  /** Broadcasts an event of a nested transaction. If `level` is given, the subscribers' queries run in that savepoint. */
   private tellNested(
     runner: Runner,
     event: SubscriberEvent,
@@ -347,9 +373,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Begins a savepoint for a nested transaction of the application, and tells the subscribers as TypeORM does.
+   * Begins a savepoint for a nested transaction of the application, and broadcasts the start events as TypeORM does.
    *
-   * @param onBegun - called before the subscribers hear that it has begun.
+   * @param onBegun - called with the new level, before `afterTransactionStart` is broadcast
    */
   async beginNested(
     runner: Runner,
@@ -380,7 +406,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return level;
   }
 
-  /** @param tell - replaces the event after the end */
+  /** @param broadcastEnd - runs instead of the broadcast of `afterTransactionCommit` */
   async commitNested(runner: Runner, level: Level, tell?: TellEnd): Promise<void> {
     await this.tellNested(runner, 'BeforeTransactionCommit', level);
     await this.transaction.release(level);
@@ -397,7 +423,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     await this.tellNested(runner, event, undefined, tell && (() => tell(event)));
   }
 
-  /** Puts off the event of a joined runner's outermost commit until the transaction has ended. */
+  /** Defers the event of a joined runner's outermost commit until the real transaction has ended. */
   tellAtEnd(commit: RunnerCommit, depth = 1): void {
     const { hasEvents, hookSettings } = this;
     this.pendingEnds ??= new PendingEnds(() => hasEvents && !hookSettings.hasSessionSettings);
@@ -409,13 +435,13 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 }
 
-/** Runs a read between the begin and the end of a read-only transaction, on a connection that has none. */
+/** Runs a read inside a new read-only transaction. The connection must have no open transaction. */
 export async function readOnlyOn<T>(
   send: (sql: string) => Promise<unknown>,
   read: () => Promise<T>,
 ): Promise<T> {
   await send('START TRANSACTION READ ONLY');
-  // It fails only with the connection, and the read has the better error then.
+  // The ROLLBACK's error is ignored. It fails only if the connection has broken, and the read then has the more helpful error.
   return read().finally(() => send('ROLLBACK').catch(() => undefined));
 }
 

@@ -10,19 +10,23 @@ import { throughHandle } from '../../../transactions/tenants/setting-owners.js';
 import type { Manager } from '../internals/private-members.js';
 
 /**
- * The manager for the callback of a nested `transaction()`. TypeORM passes the outer one, whose queries go by the async context. This
- * one puts them into its savepoint, also from a callback with another context, such as that of a stream or a limiter. So do its
- * repositories and query builders.
+ * Creates the manager for the callback of a nested `transaction()`. TypeORM would pass the outer manager, whose queries find their
+ * savepoint by the async context. That fails in a callback with another context, such as that of a stream or a rate limiter. The queries of
+ * this manager, and of its repositories and query builders, go into its savepoint from any context.
  *
- * It is a proxy that only calls the outer manager in that context. Its `queryRunner` is the very one that subscribers see, unless
- * it is read from such a callback.
+ * The manager is a proxy that only calls the outer manager in the savepoint's context. Its `queryRunner` is the same object that
+ * subscribers see, unless that property is read from a callback with another context.
  */
 export function savepointManager(manager: Manager, carried: HandleTarget): Manager {
   const proxies = new WeakMap<object, object>();
-  /** Managers and query builders have the query runner. Repositories and query runners have the manager. */
+  /**
+   * Whether a value belongs to the outer manager. A manager or query builder has its `queryRunner`, and a repository or runner its
+   * `manager`.
+   */
   const isHandle = (value: unknown): value is object => {
     if (typeof value !== 'object' || value === null) return false;
-    // `create()` and `merge()` return entities, whose getters must not run. That of a lazy relation changes what `save()` stores.
+    // The value may be an entity from `create()` or `merge()`, whose getters must not run. For example, reading a lazy relation changes
+    // what `save()` stores.
     const read = 'createQueryBuilder' in value || 'startTransaction' in value ? Reflect.get : ownValue;
     return read(value, 'queryRunner') === manager.queryRunner || read(value, 'manager') === manager;
   };
@@ -37,7 +41,7 @@ export function savepointManager(manager: Manager, carried: HandleTarget): Manag
       handleRegistry.set(proxyOf(member), carried);
       return proxyOf(member);
     }
-    // The `target` of a repository is the class of its entity.
+    // The `target` of a repository is a function, but no method: it is the class of the entity.
     if (typeof member !== 'function' || name === 'constructor' || name === 'target') return member;
     return (...args: unknown[]) => {
       const { transaction, savepoint = transaction.root } = carried;
@@ -56,7 +60,7 @@ export function savepointManager(manager: Manager, carried: HandleTarget): Manag
 
 const THROUGH_ENDED: TreeNode = { kind: 'step', isOver: false };
 
-/** Whether the running code has called such a manager after the end of a call's transaction. */
+/** Whether the running code is inside a method of a {@link savepointManager} that was called after the end of a call's transaction. */
 export function isThroughEndedManager(): boolean {
   return nodesOf(currentFrame()).includes(THROUGH_ENDED);
 }

@@ -1,11 +1,14 @@
 /**
- * `transactions/tenants` ends a setting, such as a tenant, with the inner transaction that has made it. But TypeORM's hooks and query
- * runners can also make one outside any transaction, for a connection that would be their own. In a call, that is the call's connection. So:
+ * Keeps TypeORM's hooks and query runners from changing a locked call's settings, such as its tenant.
  *
- * - `beforeTransactionStart` may only repeat a statement of the call's own start;
- * - a query runner must not replace a setting of other code, outside a transaction of its own;
- * - if it has only repeated that setting, its reset is left out;
- * - an end hook's reset for the pool is left out.
+ * `transactions/tenants` undoes a setting at the end of the inner transaction that has made it. But hooks and query runners can also make a
+ * setting outside any transaction, for a connection that they take for their own. Inside a locked call, that connection is the call's, so
+ * the setting would stay. Therefore:
+ *
+ * - `beforeTransactionStart` may only repeat a statement that was sent at the start of the call's own transaction.
+ * - A query runner without a transaction of its own must not replace a setting that other code has made.
+ * - If a query runner has only repeated other code's setting, the runner's later reset of that setting is skipped.
+ * - If an end hook of an inner transaction resets a setting for the pool, that reset is skipped.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -27,6 +30,7 @@ import { levelAround, type Transaction } from '../../../transactions/state/trans
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { textOfQuery, type Source, type SubscriberEvent } from '../internals/private-members.js';
 
+/** What {@link HookSettings} needs of a `RunnerLink`. */
 interface Owner {
   readonly source: DataSourceRecord;
   readonly transaction: Transaction;
@@ -34,9 +38,9 @@ interface Owner {
   sendUnheard(...query: Query): Promise<unknown>;
 }
 
-/** A joined runner. */
+/** The joined runner that sends a statement. */
 interface Sender {
-  /** Whether it has no open transaction, and is neither the main runner nor that of a query builder. */
+  /** Whether the runner has no open transaction, and is neither the main runner nor that of a query builder. */
   readonly isBare: boolean;
   readonly isReleased: boolean;
 }
@@ -46,23 +50,26 @@ interface InnerHook extends TreeNode {
   readonly event: SubscriberEvent;
 }
 
-/** What has last changed each setting, and all who have sent that statement. */
+/** For each setting: the statement that has last changed it, and all runners that have sent that statement. */
 type Changes = Map<string, { readonly query: Query; readonly senders: Set<Sender | undefined> }>;
 
+/** Applies the rules at the top of this file to the statements of one transaction. */
 export class HookSettings {
   /** False until the start hooks of the transaction have run. */
   hasStarted = false;
-  /** True once its end hooks may run. */
+  /** True once the call has begun to commit. From then on, statements count as those of its end hooks. */
   isCommitting = false;
-  /** The statements with which those hooks have changed settings. The hooks of an inner transaction may repeat them. */
+  /** The statements with which the start hooks have changed settings. The hooks of an inner transaction may repeat these statements. */
   private ofStart: Query[] | undefined;
-  /** Per scope. The root stands for the code outside all scopes. */
+  /** The changes in each **scope**, which is a savepoint with `ownsSettings`. The root level stands for the code outside all scopes. */
   private changes: WeakMap<Level, Changes> | undefined;
-  /** The root's statements, without the local settings of PostgreSQL. */
+  /**
+   * The statement that has last made each setting outside all scopes. PostgreSQL's local settings are left out, because they end anyway.
+   */
   private ofSession: Map<string, Query> | undefined;
-  /** Those of them that a scope has changed for the session since. */
+  /** The names in {@link sessionStatements} whose value a scope has since changed for the whole session. */
   private replaced: Set<string> | undefined;
-  /** The runners whose reset was left out. They may only send further resets. */
+  /** The runners whose reset was skipped. They may only send further resets, because any other statement would get the wrong tenant. */
   private leavers: WeakSet<Sender> | undefined;
 
   constructor(private readonly link: Owner) {}
@@ -77,13 +84,16 @@ export class HookSettings {
     return this.isCommitting || nodesOf(currentFrame()).some(isRunningHook) ? 'hook' : 'method';
   }
 
-  /** Tells the subscribers an event of a transaction inside the call. */
+  /** Runs the hooks for an event of a transaction inside the call, and marks their async context with that event. */
   async tellInner(event: SubscriberEvent, tell: () => Promise<void>): Promise<void> {
     const hook: InnerHook = { kind: 'step', isOver: false, event };
     await Promise.resolve(runInside(hook, tell)).finally(() => (hook.isOver = true));
   }
 
-  /** Takes each query of the transaction. Returns the answer of one that must not be sent. */
+  /**
+   * Checks each query of the transaction. Returns undefined if the query may be sent. Otherwise it returns the query's result: an empty one
+   * for a skipped reset, or a rejection.
+   */
   intercept(text: string, parameters: unknown, level?: Level, sender?: Sender): Promise<unknown> | undefined {
     const { family, transaction, source } = this.link;
     if (this.hasStarted && !(transaction.hasLocks && transaction.isOpen)) return undefined;
@@ -107,7 +117,8 @@ export class HookSettings {
       if (last === undefined || isDeepStrictEqual(last.query, query)) return false;
       return [...last.senders].some((each) => each !== sender && each?.isReleased !== true);
     };
-    // Such a hook resets the tenant for the pool. That is left out, because the call goes on, and its own end hooks follow.
+    // An end hook of an inner transaction resets the tenant, because it expects the connection to go back to the pool. The reset is
+    // skipped, because the call goes on, and the call's own end hooks will reset the tenant.
     if (event === 'AfterTransactionRollback' || event === 'AfterTransactionCommit')
       if (names.some(isOfOther))
         return changesMoreThanSettings(sql, family) ? Promise.reject(this.refuse()) : Promise.resolve([]);
@@ -127,7 +138,7 @@ export class HookSettings {
     return undefined;
   }
 
-  /** A start hook that runs again for a nested call makes that a scope for its own settings. */
+  /** The scope that a setting in this level belongs to. If a start hook runs again for a nested call, that call is the hook's scope. */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;
     const owner = ownerAround();
@@ -151,12 +162,15 @@ export class HookSettings {
     }
   }
 
-  /** A runner begins its outermost transaction. */
+  /** Called when a runner begins its outermost transaction. Fails the call if that runner's reset was skipped. */
   noteBegin(sender: Sender): void {
     if (this.leavers?.has(sender) === true) throw this.refuse();
   }
 
-  /** Called before the COMMIT, because the call's end hooks need the tenant of its session. */
+  /**
+   * Sends again each setting of the session that an inner transaction has replaced. This is called before the COMMIT, because the call's
+   * end hooks need the call's own tenant.
+   */
   restoreSession(): Promise<unknown> | undefined {
     const { replaced, ofSession = [], link } = this;
     if (replaced === undefined) return undefined;
@@ -165,7 +179,10 @@ export class HookSettings {
       .reduce<Promise<unknown>>((sent, [, query]) => sent.then(() => link.sendUnheard(...query)), DONE);
   }
 
-  /** Fails the call, because a method that catches the error would go on with another tenant, or without that work. */
+  /**
+   * Fails the whole call. Throwing is not enough, because a method that catches the error would go on with another tenant, or without the
+   * rejected work.
+   */
   private refuse(): Error {
     const error = new LockConfigurationError(OTHER_TENANT, { key: this.link.transaction.firstKey });
     this.link.transaction.fail(error);
@@ -175,14 +192,20 @@ export class HookSettings {
 
 const DONE = Promise.resolve();
 
-/** Runs a `dataSource.query()`. Unless it is given a runner, it speaks for the method, which may change its own tenant so. */
+/**
+ * Runs a `dataSource.query()`, and marks it if it may change a setting. Without a runner as its argument, such a query counts as the locked
+ * method's own statement, and the method may change its own tenant.
+ */
 export function asRawQuery<T>([query, , runner]: Parameters<Source['query']>, send: () => T): T {
   if (runner || levelAround() === undefined || !mayChangeSettings(textOfQuery(query))) return send();
   const node = { kind: 'step' as const, isOver: false, rawQuery: query };
   return runInside(node, send);
 }
 
-/** By its text, because a wrapper of that method may use a runner of its own. */
+/**
+ * Whether this query comes from {@link asRawQuery}. The text is compared, because the application's wrapper of `dataSource.query()` may
+ * send other statements on a runner of its own.
+ */
 function isRawQuery(query: string): boolean {
   return nodesOf(currentFrame()).some((node) => 'rawQuery' in node && node.rawQuery === query);
 }

@@ -1,10 +1,12 @@
 /**
- * An application may set its tenant in a hook that TypeORM would not run for a savepoint of the library: a wrapper of
- * `startTransaction()` for an inner transaction, and also a subscriber for a nested call. That code would then run as the call's tenant.
- * Therefore the hook runs on a new runner, the **stand-in**, once the savepoint has begun.
+ * Runs the application's start hooks for a savepoint of the library, so that the savepoint gets its own tenant.
  *
- * The stand-in begins nothing, and takes no connection. Its settings, and the statements that answer rows, go into the savepoint. The
- * others, such as the creation of a temporary table, have run at the start of the call.
+ * An application may set its tenant in a hook that TypeORM would not run for such a savepoint. For an inner transaction, that is a wrapper
+ * of `startTransaction()`. For a nested call, it is also a subscriber. The inner code would then run with the outer call's tenant. So once
+ * the savepoint has begun, the hook runs on a new runner, the **stand-in**.
+ *
+ * The stand-in begins no transaction, and takes no connection. Its statements that change a setting or return rows go into the savepoint.
+ * Its other statements, such as the creation of a temporary table, are skipped, because they have run at the start of the call.
  */
 import { wrapMethod } from '../../../utils/wrap-method.js';
 import { changesSettings } from '../../../sql/connection-settings.js';
@@ -12,17 +14,22 @@ import { answersRows, type SqlFamily } from '../../../sql/statements.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { isConnected, runnerBehind, textOfQuery, type Runner } from '../internals/private-members.js';
 
-/** The stand-ins whose hooks are running, and what replaces TypeORM's `query` for each. */
+/** The stand-ins whose hooks are running, each with the function that replaces TypeORM's `query` for it. */
 export const standIns = new WeakMap<Runner, Runner['query']>();
 
-/** @param runner - a joined one, in the savepoint */
+/**
+ * Runs hooks on a new stand-in.
+ *
+ * @param runner - a joined runner, which sends the stand-in's statements in the savepoint
+ */
 export async function onStandIn(
   { source, family }: { readonly source: DataSourceRecord; readonly family: SqlFamily },
   runner: Runner,
   hooks: (standIn: Runner) => Promise<void>,
 ): Promise<void> {
   const standIn = source.sampleRunner();
-  // In a test, all code may get one runner. The patches don't know a facade, and would begin a real transaction.
+  // Two kinds of runner can't be a stand-in. In a test, all code may get the same, connected runner. And the patches don't recognise a
+  // facade of a runner, so its `startTransaction()` would begin a real transaction.
   if (standIn === undefined || isConnected(standIn) || runnerBehind(standIn) !== standIn) return;
   standIns.set(standIn, (query, ...more) => {
     const sql = textOfQuery(query);
@@ -46,10 +53,11 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
 ]);
 
 /**
- * Tells a start to the subscribers that may have set the tenant. One that also hears of the end may count transactions or collect
- * events, and the stand-in has no end. So it is left out, unless no other can have set the tenant.
+ * Calls the start hooks of the subscribers that may have set the tenant. A subscriber that also has an end hook is skipped, because it may
+ * count transactions or collect events, and the stand-in never ends a transaction. Such a subscriber runs only if no other one can have set
+ * the tenant.
  *
- * @param isSure - whether a hook has set a tenant in this transaction
+ * @param hasSetTenant - whether a hook has set a tenant in this transaction
  */
 export async function tellStartAgain(
   { dataSource }: DataSourceRecord,
