@@ -11,8 +11,8 @@ import { passLateWrappers, patchForJoining } from '../patches/patches.js';
 import { isDataSource, type Source } from '../internals/private-members.js';
 
 /**
- * The transactions of `typeormLock()` without its lock, for `replaceLocks`. TypeORM begins and ends them, so they need no lock table
- * and no procedures. Every query of the work joins them.
+ * The transactions of `typeormLock()` without its lock, for tests with `replaceLocks`. TypeORM begins and ends these transactions, so they
+ * need no lock table and no procedures. Every query of the locked method still joins its transaction.
  */
 export class LocklessTransactions extends LockTransactions {
   constructor(
@@ -22,7 +22,7 @@ export class LocklessTransactions extends LockTransactions {
     super();
   }
 
-  /** Undefined if the data source is missing, a mock or not initialised, or if its patches are switched off. */
+  /** Returns the data source. Undefined if the data source is missing, a mock or not initialised, or if its patches are switched off. */
   override typeormSourceOf(): DataSource | undefined {
     try {
       assertIntegration(this.nest, 'typeorm', 'typeormLock()');

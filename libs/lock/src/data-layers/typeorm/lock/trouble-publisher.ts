@@ -6,14 +6,17 @@ import { inOrder } from '../../../sql/script.js';
 import type { PurgedDatabase } from '../../../sql/table-purge.js';
 import type { LockDatabase } from '../session/lock-database.js';
 
-/** Posts the troubled locks of this process in the lock table, and releases the holders that other processes ask for. */
+/**
+ * Publishes this process's troubled locks in the lock table, which are those that are held or awaited for seconds. Other processes can read
+ * those notices, and can request the release of a holder, which this class then carries out.
+ */
 export class TroublePublisher implements LockNotices {
   private readonly table: NoticeTable;
   private readonly timer = new NoticeTimer();
-  /** Up to two of the drivers through which calls have locked. */
+  /** The TypeORM drivers through which calls have taken locks. Two are enough to show that there is more than one tenant. */
   private readonly drivers = new Set<object>();
 
-  /** @param takeAway - releases a holder of this process, and resolves to whether it still had its lock */
+  /** @param evict - releases a holder of this process, and resolves to whether that holder still had its lock */
   constructor(
     private readonly database: () => LockDatabase,
     private readonly takeAway: (token: number) => Promise<boolean>,
@@ -22,7 +25,7 @@ export class TroublePublisher implements LockNotices {
       const found = database();
       const { sql, table } = found.dialect;
       const query: PurgedDatabase['query'] = async (statement) => {
-        // A pool of MariaDB may have `autocommit = 0`.
+        // The COMMIT is added because a pool of MariaDB may have `autocommit = 0`.
         const results = await found.look(sql.id === 'mariadb' ? inOrder([statement, 'COMMIT']) : statement);
         return results.flatMap(({ rows }) => rows);
       };
@@ -34,7 +37,10 @@ export class TroublePublisher implements LockNotices {
     this.timer.start(() => this.beat(current));
   }
 
-  /** A proxy of the data source may stand for the database of each tenant. The keys of one must not be stored in that of another. */
+  /**
+   * Records the database in which a call takes a lock. A proxy of the data source may stand for a different database for each tenant, and
+   * one tenant's keys must not be published in another tenant's database.
+   */
   noteLockIn({ dataSource }: LockDatabase): void {
     if (this.drivers.size < 2) this.drivers.add(dataSource.driver);
   }
@@ -43,7 +49,7 @@ export class TroublePublisher implements LockNotices {
     try {
       return this.database().dataSource.isInitialized ? await this.table.read() : [];
     } catch (error) {
-      // A proxy of the data source may refuse code that has no tenant.
+      // Other errors mean "no notices", because a proxy of the data source may throw for code that has no tenant.
       if (error instanceof LockError) throw error;
       return [];
     }
@@ -58,7 +64,10 @@ export class TroublePublisher implements LockNotices {
     this.timer.stop();
   }
 
-  /** The answers come last, so that a process that reads one also reads the notice of the loss. */
+  /**
+   * Carries out the release requests of other processes, and publishes the current notices. The replies to the requests are written last,
+   * so that a process that reads a reply also finds the notice of the lost lock.
+   */
   private async beat(current: () => readonly Notice[]): Promise<void> {
     const requests = await this.table.requests();
     const wereHeld = await Promise.all(requests.map(({ token }) => this.takeAway(token)));

@@ -14,8 +14,9 @@ import { HeldRow } from './held-row.js';
 import type { MappedRow } from './mapped-rows.js';
 
 /**
- * A mapped row that is locked after its key, by a query like those of the method. The application's hooks may choose the schema of its
- * table, or the rows that can be seen there.
+ * Locks an entity's row in a second step, after the lock on its key. This is needed if the application has hooks, which may choose the
+ * schema of the row's table, or the rows that are visible there. So the row is locked by a query that passes those hooks, as the method's
+ * own queries do.
  */
 export class LateRow {
   /** Set once the row is found and locked. */
@@ -27,7 +28,11 @@ export class LateRow {
     private readonly session: LockSession,
   ) {}
 
-  /** @param isJoined - whether the transaction must outlive a failure */
+  /**
+   * Returns the script that locks the row.
+   *
+   * @param isJoined - whether the call has joined an open transaction, which must survive if the script fails
+   */
   lock({ read, waitTime }: LockParams, isJoined: boolean): Script {
     const { key, row, session } = this;
     return async (connection) => {
@@ -50,9 +55,9 @@ export class LateRow {
   }
 
   /**
-   * Answers what `join` answers, and locks the row if `join` has got the key.
+   * Returns a script that runs `join`, and then locks the row if `join` has got the key. The script's results are those of `join`.
    *
-   * @param unreserve - ends the `holdAtLeast` that `join` has written
+   * @param unreserve - the statement that cancels the `holdAtLeast` which `join` has written. It is sent if the row is not locked.
    */
   lockAfter(join: Statements, wish: () => LockParams, unreserve: string | undefined): Script {
     return async (connection) => {

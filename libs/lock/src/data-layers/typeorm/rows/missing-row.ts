@@ -20,7 +20,7 @@ interface Resource {
   readonly notFound?: NotFound | undefined;
 }
 
-/** The application's error for a missing row, which `notFound` returns or throws. Undefined if the resource has no such option. */
+/** Calls the resource's option `notFound`, and returns the error that it returns or throws. Undefined if there is no such option. */
 export function ownErrorOf({ columns, notFound }: Resource, key: string): Error | undefined {
   if (notFound === undefined) return undefined;
   const [resource, ...segments] = key.split(':');
@@ -32,7 +32,7 @@ export function ownErrorOf({ columns, notFound }: Resource, key: string): Error 
     error = thrown;
   }
   if (error instanceof Error || types.isNativeError(error)) return inPlaceOfLockError(error);
-  // The rejection of an async function would end the process.
+  // `notFound` may be an async function by mistake. Its unhandled rejection would end the process.
   if (types.isPromise(error)) error.catch(() => undefined);
   return new LockConfigurationError(
     `typeormLock: resources.${resource}.notFound must return an error, such as new NotFoundException('Book not found.'), but it ` +
@@ -45,7 +45,10 @@ export function missingRow(resource: Resource, key: string, error: LockTargetNot
   return withMissingRow(error, { ownError: () => ownErrorOf(resource, key) });
 }
 
-/** A client may send `tea` as an integer id, which names no row. But so does every call if `by` is missing, so it is logged. */
+/**
+ * Creates the error for a key whose value doesn't fit its column. If a client sends `tea` as an integer id, that is just a missing row. But
+ * every call fails in the same way if the developer has forgotten `by`, so the error also carries a warning for the log.
+ */
 export function impossibleValue(resource: Resource, key: string, cause: LockKeyError): Error {
   const { name } = resource.reader.metadata;
   const columns = resource.columns.map(({ property }) => `${name}.${property}`).join(' or ');

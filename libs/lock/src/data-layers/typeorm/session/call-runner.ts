@@ -23,15 +23,16 @@ const STATEMENTS = {
   rollbackTransaction: 'ROLLBACK',
 } as const;
 
-/** One of those statements, and what the lock does instead. */
+/** One of the {@link STATEMENTS}, and the function that the lock runs instead of sending that statement. */
 interface Replacement {
   readonly statement: string;
   readonly run: () => Promise<unknown>;
 }
 
 /**
- * The application's own query runner, which has taken the connection of a call. The call drives it as `dataSource.transaction()` does,
- * so that all its wrappers run. Only the three statements above are replaced, because the lock has its own.
+ * Controls the application's real query runner, which has taken the connection of a locked call. The call uses this runner in the same way
+ * as `dataSource.transaction()` would, so that all of the application's wrappers run. Only START TRANSACTION, COMMIT and ROLLBACK are
+ * replaced, because the lock sends its own versions of those.
  *
  * The method and the subscribers never get this runner, because they could end the transaction with it. They get joined runners.
  */
@@ -39,17 +40,23 @@ export class CallRunner {
   readonly runner: Runner;
   /** The runner's `query` with the application's wrappers, and without the gate. */
   private readonly send: (sql: string, ...more: unknown[]) => Promise<unknown>;
-  /** Differs from {@link runner} if that is a proxy or facade. The methods of those can't be replaced. */
+  /** TypeORM's own runner. It differs from {@link runner} if that is a proxy or facade, whose methods can't be replaced. */
   private readonly inner: Runner;
   private readonly ownBroadcaster: Runner['broadcaster'];
   private readonly restoreQuery: (() => void) | undefined;
   private isRestored = false;
-  /** Set if a wrapper has asked for a stricter isolation level. It is thrown after the start, where no wrapper can catch it. */
+  /**
+   * Set if a wrapper has requested a stricter isolation level. The error is thrown after `startTransaction()`, where no wrapper can catch
+   * it.
+   */
   private refusal: Error | undefined;
-  /** One per running method. A lost lock is rolled back while the hooks of its start or commit still run. */
+  /**
+   * One entry for each method that {@link drive} is running. There can be two, because a lost lock is rolled back even while the hooks of
+   * its start or commit still run.
+   */
   private replacements: readonly Replacement[] = [];
 
-  /** @param tell - tells the subscribers of an event */
+  /** @param broadcast - broadcasts a transaction event to the subscribers */
   constructor(
     private readonly link: RunnerLink,
     private readonly connection: PooledConnection,
@@ -72,8 +79,8 @@ export class CallRunner {
   }
 
   /**
-   * Calls a method of the runner, with `instead` in place of its statement. `instead` runs at most once. If a wrapper skips it, it
-   * runs afterwards, and no wrapper can hide its error.
+   * Calls a method of the runner, such as `commitTransaction()`, and runs `instead` in place of the statement that TypeORM would send.
+   * `instead` runs at most once. If a wrapper skips the statement, `instead` runs afterwards. No wrapper can hide an error of `instead`.
    */
   async drive(method: keyof typeof STATEMENTS, instead: () => Promise<unknown>): Promise<void> {
     let running: Promise<unknown> | undefined;
@@ -92,9 +99,10 @@ export class CallRunner {
   }
 
   /**
-   * Makes it an ordinary runner again after the end of the transaction, unless a method may still send its statement.
+   * Turns the runner into an ordinary runner again after the end of the transaction. Does nothing while a running method may still send its
+   * statement.
    *
-   * @param finished - how many of the running methods have sent theirs
+   * @param finished - how many of the running methods have already sent their statement
    */
   restore(finished = 0): void {
     if (this.replacements.length > finished) return;
@@ -106,14 +114,14 @@ export class CallRunner {
   private routeEvents(): void {
     const { broadcaster } = this.link.runner;
     const broadcast = (event: SubscriberEvent, ...more: []): Promise<void> => {
-      // These hooks may run a transaction of their own on it.
+      // The runner is restored before the end hooks, because they may run a transaction of their own on it.
       if (isEndEvent(event)) this.restore(1);
       return event.includes('Transaction') ? this.tell(event) : broadcaster.broadcast(event, ...more);
     };
     this.inner.broadcaster = Object.assign(Object.create(broadcaster) as object, { broadcast });
   }
 
-  /** Takes what TypeORM and the wrappers send through the runner. */
+  /** Handles each query that TypeORM or the application's wrappers send through the runner. */
   private receive(query: string, more: unknown[]): Promise<unknown> {
     const { link, replacements } = this;
     const { transaction } = link;
@@ -135,7 +143,10 @@ export class CallRunner {
     );
   }
 
-  /** The lock has begun the transaction with READ COMMITTED already. */
+  /**
+   * Whether this is a SET TRANSACTION ISOLATION LEVEL from `startTransaction()`. That statement is dropped, because the lock has already
+   * begun the transaction with READ COMMITTED. A stricter level sets {@link refusal}.
+   */
   private dropsIsolation(sql: string): boolean {
     if (this.replacements[0]?.statement !== STATEMENTS.startTransaction || !sql.startsWith(SET_ISOLATION))
       return false;
@@ -144,7 +155,10 @@ export class CallRunner {
     return true;
   }
 
-  /** Lets TypeORM's statement get as far as the driver, because a hook may act on it, or add to its text. */
+  /**
+   * Replaces TypeORM's statement only when it reaches the driver, so that it first passes the application's query hooks. Such a hook may
+   * react to the statement, or add to its text.
+   */
   private async replaceInDriver(
     { statement, run }: Replacement,
     send: () => Promise<unknown>,
@@ -159,9 +173,9 @@ export class CallRunner {
     try {
       await send();
     } catch (error) {
-      // TypeORM has wrapped the error of the lock.
+      // If the lock's replacement has failed, TypeORM has wrapped that error. This `await` throws the original one.
       await running;
-      // A hook's own statement fails in a transaction that has failed.
+      // An error during a rollback is ignored, because a hook's own statement fails in a transaction that has already failed.
       if (statement !== STATEMENTS.rollbackTransaction) throw error;
     } finally {
       stop();

@@ -1,3 +1,7 @@
+/**
+ * Gives `typeormLock()` and `typeormTransactions()` access to the database of one data source. It finds the data source, runs the library's
+ * own statements, and turns the driver's errors into those of the library.
+ */
 import * as nestTypeorm from '@nestjs/typeorm';
 import type { DataSource, QueryRunner } from 'typeorm';
 import type { RunnerLink } from '../runners/runner-link.js';
@@ -33,10 +37,10 @@ import { connectionsInUse, poolSizeOf } from '../internals/pools.js';
 import { missingOfDriver, type Source } from '../internals/private-members.js';
 import { sourceInUse } from '../internals/proxies.js';
 
-/** The database of one data source, as the lock uses it. */
+/** Everything that locks share for one data source: its dialect, its connections, and the check of its lock table. */
 export class LockDatabase {
   readonly dataSource: DataSource;
-  /** On MySQL and MariaDB, a guess until {@link identify}. */
+  /** The SQL dialect. On MySQL and MariaDB, it is only a guess until {@link identify} has run. */
   dialect: Dialect;
   readonly driver: Driver;
   readonly strategy: string;
@@ -46,20 +50,20 @@ export class LockDatabase {
   readonly createJoinedRunner: JoinedRunnerFactory;
   readonly checkouts: Checkouts;
   readonly spare: SpareConnection;
-  /** For {@link cancelAbandoned}, because a statement on {@link spare} may wait for the same table. */
+  /** A second spare connection, for {@link cancelAbandoned}. A statement on {@link spare} may itself be waiting for the same table. */
   private readonly canceller: SpareConnection;
   private isIdentified: boolean;
   private hasCheckedMembers = false;
   /** What Nest provides: {@link dataSource}, or a proxy of it. */
   private readonly provided: DataSource;
-  /** See {@link current}. */
+  /** The database for the other tenants of a proxy: see {@link current}. */
   private ofTenants: LockDatabase | undefined;
   private heard: { readonly at: number; readonly answer: Promise<unknown> } | undefined;
 
   /**
    * @param name - the data source's name; the default one when absent
    * @param isForTenants - see {@link current}
-   * @throws {LockConfigurationError} the application has no such data source, or its database can't lock.
+   * @throws {LockConfigurationError} the application has no such data source, or its database is not supported.
    */
   constructor(
     private readonly nest: StrategyContext,
@@ -98,8 +102,9 @@ export class LockDatabase {
   }
 
   /**
-   * The database of the running code. Nest's proxy may hide a second one, which stands for the current tenant. The locks of other
-   * tenants then go through the proxy, with a record of their own, so that no query of this data source joins their transactions.
+   * The database of the running code, which is usually this one. But Nest's proxy of the data source may wrap a second proxy, which stands
+   * for the current tenant. The locks of other tenants then go through the proxy, and have their own `DataSourceRecord`, so that no query
+   * of this data source joins their transactions.
    */
   get current(): LockDatabase {
     const { provided, dataSource } = this;
@@ -107,7 +112,7 @@ export class LockDatabase {
     return (this.ofTenants ??= new LockDatabase(this.nest, this.name, this.user, true));
   }
 
-  /** @throws {LockConfigurationError} repositories may have got another data source than this one. */
+  /** @throws {LockConfigurationError} two data sources have the same name, so repositories may use another one than the lock does. */
   async checkAtStart(): Promise<void> {
     if (this.record.hasNamesake) {
       throw new LockConfigurationError(
@@ -124,7 +129,7 @@ export class LockDatabase {
     await Promise.all([this.purge.stop(), this.ofTenants?.stopPurge()]);
   }
 
-  /** @throws {LockUnavailableError} the data source knows no entities and has no pool yet, or not any more. */
+  /** @throws {LockUnavailableError} the data source is not initialised yet, or was destroyed, so it has no pool and knows no entities. */
   assertInitialised(key: string): void {
     if (this.dataSource.isInitialized) return;
     const name = this.name === undefined ? '' : ` "${this.name}"`;
@@ -133,23 +138,24 @@ export class LockDatabase {
   }
 
   /**
-   * Asks the server once which database it is.
+   * Queries the server's version once, to choose between the dialects of MySQL and MariaDB.
    *
-   * @param run - sends the question. A call inside a transaction may get no second connection from the pool.
-   * @throws {LockConfigurationError} it is not supported.
+   * @param run - sends the query. The default needs a connection of the pool, which a call inside a transaction may not get.
+   * @throws {LockConfigurationError} the server is not supported.
    */
   async identify(
     run = (question: string): Promise<readonly StatementResult[]> => this.run(question),
   ): Promise<Dialect> {
     if (this.isIdentified) return this.dialect;
     const version = String(valueOf(await run(ASK_VERSION), 'version'));
-    // Another call may have been faster, and the check of the lock table may have told its dialect the schema's version.
+    // Another call may have identified the server meanwhile. Its dialect must stay, because the table check may have stored the schema's
+    // version there.
     if (!this.isIdentified) this.dialect = dialectOf(this.dataSource, this.user, version);
     this.isIdentified = true;
     return this.dialect;
   }
 
-  /** The connection of an application's transaction, which the application gives back itself. */
+  /** Wraps the connection of a transaction that the application began. The wrapper never releases it, because the application does. */
   async adopt(link: RunnerLink): Promise<PooledConnection> {
     return new PooledConnection(this, link.runner as unknown as QueryRunner, await link.connect(), () =>
       Promise.resolve(),
@@ -170,18 +176,21 @@ export class LockDatabase {
     return connectionsInUse(dataSource) >= (poolSizeOf(dataSource) || Infinity);
   }
 
-  /** {@link run} for a question about a lock. Calls that wait for that lock may have filled the pool. */
+  /**
+   * Like {@link run}, but uses the spare connection if the pool is full. This is for queries about a lock, because the calls that wait for
+   * that lock may be the ones that fill the pool.
+   */
   look(statements: Statements, key?: string): Promise<readonly StatementResult[]> {
     if (!this.isPoolFull) return this.run(statements, key);
-    // The server may allow no further connection.
+    // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare.run(statements, SPARE_LIMIT_MS).catch(() => this.run(statements, key));
   }
 
   /**
-   * Runs statements about another session, also while the pool is full.
+   * Runs statements about another session, such as a cancellation. This waits briefly for the pool, and then uses the spare connection.
    *
    * @param limit - milliseconds to reach the database
-   * @param poolLimit - how many of them to wait for the pool
+   * @param poolLimit - how many of those milliseconds to wait for the pool
    */
   async ask(
     statements: Statements,
@@ -191,15 +200,18 @@ export class LockDatabase {
     const wait = new WaitLimit(0, limit);
     const pooled = await this.checkouts.forQuestion(new WaitLimit(0, poolLimit)).catch(() => undefined);
     if (pooled !== undefined) return this.runOn(pooled, statements, undefined, wait);
-    // The server may allow no further connection.
+    // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare.run(statements, wait.leftToReach).catch(() => this.run(statements, undefined, wait));
   }
 
-  /** Cancels the wait of a closed connection's session. During a backup, sessions that wait for a table would fill the server. */
+  /**
+   * Cancels the statement that a session is still waiting in after its connection was closed. During a backup, such sessions wait for a
+   * locked table, and would use up the server's connections.
+   */
   cancelAbandoned(tag: string): void {
     const cancel = this.dialect.oversight.cancelAbandoned?.(tag);
     if (cancel === undefined) return;
-    // The pool comes last, because a login at a silent server would keep its place there.
+    // The pool is only the fallback here, because a login at a silent server would keep one of the pool's connections blocked.
     this.canceller
       .run(cancel, SPARE_LIMIT_MS)
       .catch((error: unknown) => (isServerFull(error) ? this.run(cancel) : undefined))
@@ -217,7 +229,8 @@ export class LockDatabase {
       this.checkPrivateMembers(connection);
       return results;
     } catch (error) {
-      // The statements may have begun a transaction. The application's next writes on this connection would join it.
+      // The statements may have begun a transaction. Without a rollback, the application's next writes on this connection would be part of
+      // it.
       await connection.rollback();
       wait.throwIfAborted();
       throw this.failure(error, key);
@@ -226,7 +239,9 @@ export class LockDatabase {
     }
   }
 
-  /** The first statement is the check of the lock table, at the start. */
+  /**
+   * Warns once if TypeORM or the driver lacks a private member. This runs after the first statement, which is the table check at startup.
+   */
   private checkPrivateMembers({ missingMembers }: PooledConnection): void {
     if (this.hasCheckedMembers) return;
     this.hasCheckedMembers = true;
@@ -237,22 +252,22 @@ export class LockDatabase {
     record.warnOfMissing(this.driver.name, missingMembers, loss);
   }
 
-  /** Whether the server runs a query in a transaction that began at least `age` milliseconds ago. */
+  /** Whether this session is running a query, in a transaction that began at least `age` milliseconds ago. */
   async isAtWork(session: number, age: number, limit: number): Promise<boolean> {
     const results = await this.ask(this.dialect.oversight.lookAtWork(session, age), limit);
     return hasRows(results);
   }
 
   /**
-   * Makes sure that the server answers. Calls within `limit` milliseconds share one question, unless it has failed.
+   * Makes sure that the server responds. Calls within `limit` milliseconds share one `SELECT 1`, unless that query has failed.
    *
-   * @throws it doesn't.
+   * @throws the server doesn't respond.
    */
   async hear(limit: number): Promise<void> {
     const at = performance.now();
     if (this.heard === undefined || at - this.heard.at > limit) {
       const answer = this.ask('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch((error: unknown) => {
-        // The pool's connection may have been stale.
+        // The pool's connection may have been stale, so the spare connection gets the remaining time.
         const left = at + limit - performance.now();
         if (left <= 0) throw error;
         return this.spare.run('SELECT 1', left);
@@ -263,13 +278,13 @@ export class LockDatabase {
     await this.heard.answer;
   }
 
-  /** Whether a call holds the lock for which a statement has waited in vain. True if the server doesn't say. */
+  /** Whether a call holds the lock for which a statement has just timed out. True if the server can't say. */
   async hasHolder(lock: LockIdentity, limit: number): Promise<boolean> {
     const question = this.dialect.oversight.lookForHolder?.(lock);
     return question === undefined || this.ask(question, limit, SHORT_POOL_LIMIT_MS).then(hasRows, () => true);
   }
 
-  /** The error for a caller. It handles `busy` and `deadlock` itself. */
+  /** Turns an error of the driver into the error that the user gets. The caller must handle the failures `busy` and `deadlock` itself. */
   failure(error: unknown, key?: string): Error {
     const context = { key, strategy: this.strategy, cause: error };
     const { dialect } = this;
@@ -305,8 +320,8 @@ export class LockDatabase {
   }
 
   /**
-   * Ends the purge, and waits until the lock uses no connection. The data source is destroyed next, and the pool of mysql2 fails
-   * if a connection ends meanwhile.
+   * Ends the purge, and waits until the lock uses no connection. That wait is needed because the data source is destroyed next, and the
+   * pool of `mysql2` fails if a connection ends while the pool is closing.
    */
   async close(): Promise<void> {
     const wait = new WaitLimit(CLOSE_LIMIT_MS);
@@ -315,13 +330,16 @@ export class LockDatabase {
   }
 }
 
-/** Longer than the lock's own questions take: each has 5 s to get a connection, and 5 s to be answered. A shut-down may go on sooner. */
+/**
+ * How long `close()` waits. That is longer than the lock's own statements can take, which have 5 s to get a connection and 5 s for the
+ * response. A shutdown may go on sooner.
+ */
 const CLOSE_LIMIT_MS = 11_000;
 
-/** How long a look at a lock waits for the connection beside the pool, before it waits for the pool. */
+/** The timeout for statements on the spare connection. A query about a lock then waits for the pool instead. */
 const SPARE_LIMIT_MS = 2_500;
 
-/** Short, because a non-waiting call waits for the answer. */
+/** How long `ping` and `hasHolder` wait for the pool. Short, because a call with `waitTime: 0` is waiting for their result. */
 const SHORT_POOL_LIMIT_MS = 20;
 
 export function findDataSource(

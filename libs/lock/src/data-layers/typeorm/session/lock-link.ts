@@ -35,38 +35,45 @@ import type { LaterTurns } from '../pool/multi-key-queueing.js';
 /** The link of a transaction that a locked call has begun. Its {@link LockSession} watches the server. */
 export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly begunBy = 'lock';
-  /** Set when the server didn't answer the COMMIT or ROLLBACK. */
+  /** Set if the server has not responded to the COMMIT or ROLLBACK. */
   endFailure: Error | undefined;
   readonly session: LockSession;
   readonly runner: JoinedRunner;
   /**
-   * Called when the next call for its key may begin: as the COMMIT is sent, or after the rollback.
+   * Called when the next call for the same key may begin, which is as the COMMIT is sent, or after the rollback.
    *
-   * That call asks for a connection only then. So behind a busy PgBouncer, the calls of one key wait in its queue one after another.
+   * The next call requests its connection only then. So behind a busy PgBouncer, the calls for one key pass PgBouncer's queue one after
+   * another.
    */
   onEnding: (() => void) | undefined;
-  /** Set if its call has further keys, which will join this transaction. */
+  /** Set if the call has further keys, which it will lock in this transaction. */
   laterTurns: LaterTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/transaction-of-test.ts`. */
   inTest: CallInTest | undefined;
   declare ended: EndedConnection | undefined;
-  /** Cleared at the release, because a method that schedules itself again would keep the async contexts of all its runs. */
+  /**
+   * The call's connection and real runner. They are cleared at the release, because a method that schedules itself again would otherwise
+   * keep the async contexts of all its runs in memory.
+   */
   private own: { readonly connection: PooledConnection; readonly callRunner: CallRunner } | undefined;
   private readonly call: ConnectedCall;
   private readonly isQueryWrapped: boolean;
   private starting: Promise<void> | undefined;
   private hasSentCommit = false;
-  /** Whether a failed commit may have stored something. Neither the hooks of a commit nor those of a rollback run then. */
+  /** Whether the commit has failed, but may still have stored something. Neither the commit hooks nor the rollback hooks run then. */
   private isInDoubt = false;
-  /** Whether the connection must be ended: an end hook has thrown and may not have reset its tenant, or a failed method has left a change. */
+  /**
+   * Whether the connection must be ended instead of reused. That is so if an end hook has thrown, and may not have reset the tenant, or if
+   * a failed method has left a change in the session.
+   */
   private isUnclean = false;
   private readonly afterEnd = new Latch<void>();
   private rollingBack: Promise<void> | undefined;
-  /** Made for the method's first transaction, on MySQL and MariaDB. */
+  /** On MySQL and MariaDB, created when the method begins its first transaction. */
   private staleSaves: StaleSaveChecks | undefined;
 
   /**
-   * @param connection - on which the transaction was just begun
+   * @param connection - the connection on which the transaction has just begun
    * @param key - for messages: the key, or the keys
    * @param ttl - milliseconds after which the server drops a silent holder
    */
@@ -103,7 +110,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   connect(): Promise<unknown> {
     const { driverConnection } = this.session.openConnection;
-    // A wrapped query goes through the host, and its savepoints must be on the same connection.
+    // Inside a test's transaction, the call uses the test's connection, unless `query` is wrapped. A wrapped query goes through the host
+    // runner, and its savepoints must be on the same connection.
     return (this.isQueryWrapped ? undefined : this.inTest?.connect()) ?? Promise.resolve(driverConnection);
   }
 
@@ -115,7 +123,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     );
   }
 
-  /** A test's own transaction keeps its isolation level, so a `save()` in it needs no check. */
+  /** Starts the check for stale saves. Inside a test's own transaction that is not needed, because the test keeps its isolation level. */
   protected override noteScope(scope: Level, isolation: unknown): void {
     if (this.family !== 'mysql' || this.inTest !== undefined || !this.transaction.isOpen) return;
     this.staleSaves ??= new StaleSaveChecks(this);
@@ -126,24 +134,26 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     this.staleSaves?.noteNestedLock();
   }
 
-  /** Runs work whose queries join. The start hooks run before the first work. */
+  /** Runs work whose queries join this transaction. The application's start hooks run before the first work. */
   run<T>(work: () => Promise<T>): Promise<T> {
     const { transaction } = this;
-    // A start hook that makes a nested call with this key would wait for itself. A lost transaction runs no start hooks.
+    // Two cases skip the start hooks. If a start hook makes a nested call with this key, that call would wait for its own hook. And a lost
+    // transaction runs no start hooks.
     if (transaction.frame !== undefined || !transaction.isOpen) return transaction.enter(work, true);
     return transaction.enter(() => (this.starting ??= this.start()).then(work), true);
   }
 
   /**
-   * The message that took the lock has begun the transaction, so nothing is sent in place of TypeORM's statement.
+   * Runs TypeORM's `startTransaction()` for the sake of its hooks. Nothing is sent in place of TypeORM's statement, because the message
+   * that took the lock has already begun the transaction.
    *
-   * The start hooks therefore fire when the lock is taken. They may set a tenant, so `typeormLock()` locks a mapped row only after them.
+   * So the start hooks run only after the lock is taken. They may set a tenant, so `typeormLock()` locks an entity's row only after them.
    * That costs one more round trip if a subscriber has a hook such as `afterTransactionStart` or `beforeQuery`.
    */
   private async start(): Promise<void> {
     const { host, runner } = this;
     let shown: object | undefined;
-    // Subscribers find on their runner what the wrappers have put on the host.
+    // Subscribers see the main runner, so this copies to it what the application's wrappers have put on the host runner.
     const show = (): Promise<void> => {
       if (host.data !== shown) runner.data = shown = host.data;
       for (const name of this.hasSubscribers ? Reflect.ownKeys(host) : [])
@@ -159,8 +169,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   }
 
   /**
-   * Commits. If it rejects, nothing was committed, unless the error says otherwise. Exception: a second `commit()` rejects although the
-   * first one has committed.
+   * Commits the transaction. If this rejects, nothing was committed, unless the error says otherwise. The exception is a second `commit()`,
+   * which rejects although the first one has committed.
    */
   async commit(): Promise<void> {
     const { transaction, session } = this;
@@ -175,8 +185,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     } catch (error) {
       if (transaction.isCommitted) this.isUnclean = true;
       else await this.rollback();
-      // TypeORM passes the errors of subscribers on, too. The caller must not take this one for a rollback.
-      // Without `own`, the hooks are over: the error is that of a second `commit()`.
+      // A subscriber may throw after the commit, and TypeORM passes such errors on, too. The error gets a note, so that the caller doesn't
+      // take it for a rollback. Without `own`, the hooks are over, and the error is that of a second `commit()`.
       throw transaction.isCommitted && this.own !== undefined
         ? afterTheCommit(error, 'afterTransactionCommit')
         : error;
@@ -185,7 +195,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     }
   }
 
-  /** Rolls back. Never fails: without a confirmation the connection ends, and the server rolls back then. */
+  /** Rolls back, and never rejects. If the server doesn't confirm the rollback, the connection is ended, which also rolls back. */
   rollback(): Promise<void> {
     if (this.transaction.isCommitted) return DONE;
     const undo = (): Promise<void> => this.undo();
@@ -218,10 +228,11 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   private async sendCommit(): Promise<void> {
     const { transaction, session } = this;
     const { ending } = transaction;
-    // The hooks before the commit may have begun work.
+    // This waits a second time, because the `beforeTransactionCommit` hooks may have begun more work.
     const settling = transaction.settle(session.ttl);
     if (settling !== undefined) await settling;
-    // A subscriber has replaced that method on the joined runner. It would never run, because the call commits through the host.
+    // A subscriber has replaced `commitTransaction` on the main runner. That replacement would never run, because the call commits through
+    // the host runner.
     if (Object.hasOwn(this.runner, 'commitTransaction'))
       transaction.fail(transaction.usageError(COMMIT_REPLACED));
     await ending.prepare();
@@ -245,7 +256,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       this.isInDoubt = ending.mayBeStored || (isAnswered && this.family === 'mysql');
       if (this.isInDoubt) connection.destroy('no end hook has reset it');
       if (adviceOnTtl !== undefined && error instanceof LockLostError) throw withAdvice(error, adviceOnTtl);
-      // The COMMIT went past TypeORM, which would have wrapped the driver's error.
+      // The library has sent the COMMIT without TypeORM. So the driver's error is wrapped here, as TypeORM would have done.
       throw error instanceof LockError ? error : new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
       this.keepForHooks(connection);
@@ -259,11 +270,11 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       (sending ??= this.hasSentCommit
         ? this.afterEnd.promise
         : transaction.ending.rollBack(() => this.sendRollback()));
-    // After a loss, the next holder must not wait for a hook.
+    // After a lost lock, the ROLLBACK is sent before the hooks run, because the next holder must not wait for a hook.
     if (!transaction.isOpen || this.starting === undefined) await send();
     if (transaction.isCommitted) return;
     if (this.starting === undefined) {
-      // No work has run, so TypeORM knows of no transaction that it could roll back.
+      // No work has run, so `startTransaction()` was never called, and TypeORM has nothing to roll back. Only the events are broadcast.
       if (this.hasSubscribers)
         for (const event of ROLLBACK_EVENTS) await this.tell(event).catch(() => undefined);
     } else if (!this.isInDoubt) {
@@ -289,9 +300,11 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const connection = session.detach();
     if (connection === undefined) return;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
-    // Begun first, because the next call could take the pool's last connection. That call doesn't wait for it.
+    // If the connection has ended, its session in the server is ended, too. That starts before the key is passed on, because the next call
+    // could take the pool's last connection. The next call doesn't wait for it.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
-    // TypeORM's statement is still to come, and its replacement would catch that of the connection's next user.
+    // A start or commit hook is still running, so TypeORM's statement is still to come. The connection can't be reused, because the
+    // replacement for that statement would catch a statement of the connection's next user.
     if (this.callRunner.isStartingOrCommitting)
       connection.destroy('a hook was still running at the rollback');
     this.keepForHooks(connection);
@@ -299,10 +312,14 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     if (this.inTest !== undefined) await this.inTest.rollBack();
   }
 
-  /** The transaction is over. Other calls don't wait for its end hooks, which may be slow, or may await one of them. */
+  /**
+   * Called when the transaction is over. Keeps the connection for the end hooks, and lets other calls go on. Those calls must not wait for
+   * the hooks, because a hook may be slow, or may await one of those calls.
+   */
   private keepForHooks(connection: PooledConnection): void {
     this.passKey();
-    // Without such hooks, the release comes first, and the next call finds this connection in the pool.
+    // The permit is returned after one pass of the event loop. Without slow hooks, the connection is released before that, so the next call
+    // finds it in the pool.
     const seat = connection.call?.seat;
     const passing = seat && setImmediate(() => seat.leave());
     this.ended = new EndedConnection(connection, this.call, this.source, () => {
@@ -327,7 +344,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     return this.database.dataSource.subscribers.length > 0;
   }
 
-  /** While the transaction is open, all queries of the subscribers join it. */
+  /** Broadcasts an event of the call's own transaction. While the transaction is open, all queries of the subscribers join it. */
   private tell(event: SubscriberEvent): Promise<void> {
     const { transaction, ended } = this;
     if (event === 'BeforeTransactionStart' && ended === undefined) this.inherited.noteBeforeHooks(this.host);
@@ -346,7 +363,7 @@ const ROLLBACK_EVENTS = ['BeforeTransactionRollback', 'AfterTransactionRollback'
 const DONE = Promise.resolve();
 
 /**
- * Limit for the COMMIT, and for an un-awaited query before it, unless the `ttl` is longer.
- * Long, because a COMMIT may have to wait for a replica.
+ * The timeout for the COMMIT, and for an un-awaited query before it, unless the `ttl` is longer. It is long, because a COMMIT may have to
+ * wait for a replica.
  */
 const MIN_COMMIT_LIMIT_MS = 10_000;

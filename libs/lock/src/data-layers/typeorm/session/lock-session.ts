@@ -21,41 +21,46 @@ import { AnswerTimeout, type WaitLimit, within } from '../internals/wait-limit.j
 
 type LossListener = (reason: string, remedy?: string) => void;
 
-/** Where a lock was taken: the level that had the connection, and the level of its call. */
+/** Where a lock was taken. `takenIn` is the level that had the connection, so its rollback frees the lock. `level` is that of the call. */
 export interface LockPlace {
   readonly takenIn: Level;
   readonly level: Level;
 }
 
-/** The server's side of a transaction. That is lost when its connection ends, a query ends it, or the server is silent for a `ttl`. */
+/**
+ * Tracks the server's side of a transaction with locks. The transaction is lost when its connection ends, when a query ends it, or when the
+ * server has not responded for a whole `ttl`.
+ */
 export class LockSession implements ConnectionGuard {
   readonly transaction: Transaction;
   lossReason: string | undefined;
-  /** The reason of a loss that this process is about to cause, as by `forceRelease()`. */
+  /** Set just before this process causes a loss itself, as with `forceRelease()`. The error then gives this reason. */
   expectedLoss: string | undefined;
-  /** The lock of each statement by which a call has joined an application's transaction. */
+  /** The locks that calls have requested in an application's transaction, one entry for each statement. */
   readonly joined: LockIdentity[] = [];
   private readonly tag: string;
   /**
-   * Cleared at the end, for the garbage collector. Calls that waited long have become old objects, and each small
-   * collection copies what they still refer to. With hundreds of calls that pauses the process.
+   * The transaction's connection. It is cleared at the end for the sake of the garbage collector. Calls that have waited long are in V8's
+   * old generation, and each minor collection copies what they still refer to. With hundreds of calls, that pauses the process.
    */
   private connection: PooledConnection | undefined;
-  /** One for each lock that is held in the transaction. */
+  /** One listener for each lock that is held in the transaction. */
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
-  /** When the server's answer to the begin had arrived, by `performance.now()`. */
+  /** When the server's response to the BEGIN had arrived, by `performance.now()`. */
   private readonly knownAt = performance.now();
   /**
-   * A moment at which the server still held the transaction: just before the last answered query was sent, or before {@link prove}
-   * last found a query running.
+   * The latest time at which the server is known to have held the transaction. That is just before the last query with a response was sent,
+   * or just before {@link renewOrConfirm} last found a query running.
    */
   private heardAt: number;
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;
-  /** Milliseconds. An extension doesn't change it, because it only helps while this process can't renew. */
+  /**
+   * Milliseconds between renewals. `extend()` doesn't change the interval, because an extension only helps while this process can't renew.
+   */
   private readonly renewalInterval: number;
   private renewal: NodeJS.Timeout | undefined;
-  /** Whether the rollback of a savepoint can undo the `ttl` in the server. */
+  /** Whether the server's idle timeout, the `ttl`, may have been set inside a savepoint. That savepoint's rollback would undo it. */
   private isLimitNested: boolean;
 
   /** @param ttl - milliseconds after which the server drops a silent holder */
@@ -74,7 +79,7 @@ export class LockSession implements ConnectionGuard {
     this.isLimitNested = link.depth > 1;
   }
 
-  /** The session of a transaction that a call joins. The first call in an application's transaction starts it. */
+  /** Returns the session of an open transaction that a call joins. In an application's transaction, the first call starts the session. */
   static async of(
     link: RunnerLink,
     database: LockDatabase,
@@ -108,7 +113,7 @@ export class LockSession implements ConnectionGuard {
     else this.lose(connection.endReason);
   }
 
-  /** @throws if the transaction has ended, with the reason. */
+  /** @throws the transaction has ended. The error says why. */
   get openConnection(): PooledConnection {
     if (this.connection === undefined) throw this.transaction.refusal();
     return this.connection;
@@ -129,14 +134,14 @@ export class LockSession implements ConnectionGuard {
 
   /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
   onLost(listener: LossListener, place?: LockPlace): () => void {
-    // A failed query in one of those would free this lock.
+    // The application's earlier raw savepoints are forgotten, because a failed query inside one of them would free this new lock.
     this.link.rawSavepoints = undefined;
     if (this.lossReason !== undefined) listener(this.lossReason);
     else this.lossListeners.set(listener, place);
     return () => this.lossListeners.delete(listener);
   }
 
-  /** Ends the connection, and with it the locks, though their methods run. */
+  /** Ends the connection. That releases the transaction's locks, although their methods are still running. */
   cut(reason: string): void {
     this.connection?.destroy(reason);
   }
@@ -145,7 +150,7 @@ export class LockSession implements ConnectionGuard {
    * Runs the lock's own statements between the method's queries. If they fail, `Dialect.undoJoin` restores the transaction before the
    * next query of the method runs, unless the transaction is lost.
    *
-   * @param rowLimit - for `PooledConnection.run`
+   * @param rowLimit - gives the time after which a wait for a row is cancelled: see `PooledConnection.run`
    */
   async exclusively(
     statements: () => Statements,
@@ -157,7 +162,7 @@ export class LockSession implements ConnectionGuard {
     const results = this.transaction.sendQueued(async () => {
       wait.throwIfAborted();
       const { ending } = this.transaction;
-      // PostgreSQL would refuse the statements, which would look like an outage.
+      // A query has failed in a raw savepoint, so PostgreSQL would reject these statements. That error would look like an outage.
       if (this.link.rawSavepoints?.awaitsRollback === true) throw ending.lose(ending.lossOfLevel);
       isSent = true;
       try {
@@ -181,10 +186,10 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // The connection must stay, because it has the transaction around this call. Before it is sent, the session waits for the
-      // lock of a parallel call.
-      // The cancel uses a second connection. If a proxy sends that to another server, MySQL keeps waiting for the `waitTime`, and up to 2
-      // seconds more.
+      // An aborted wait is cancelled, because the connection can't be ended: it has the transaction around this call. Nothing is cancelled
+      // before the statements are sent, because the session may then be waiting for the lock of a parallel call.
+      // The cancellation uses a second connection. If a proxy sends that to another server, MySQL keeps waiting for the `waitTime`, and up
+      // to 2 seconds more.
       if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
@@ -196,10 +201,11 @@ export class LockSession implements ConnectionGuard {
     const { isBusy } = this.transaction;
     const renewed = this.transaction.sendFirst(() => this.renew(duration));
     this.isLimitNested = true;
-    // After the running query, the server gets this statement before its idle time begins. It isn't awaited, because a
-    // stream may wait for this call.
+    // While a query is running, the renewal is not awaited, because that query may be a stream whose loop awaits this call. That is safe,
+    // because the server gets the renewal right after the query, before its idle time begins.
     if (isBusy) return void renewed.catch(() => undefined);
-    // The answer may wait behind work on the driver's own client, such as a cursor. Timers can be a little early.
+    // The wait is limited, because the response may be stuck behind direct work on the driver's client, such as a cursor. It lasts 10 ms
+    // longer than the `ttl`, because timers can fire a little early.
     await within(renewed, this.leftOfTtl + 10).catch((error: unknown) => {
       this.endIfOver();
       if (!(error instanceof AnswerTimeout)) throw error;
@@ -207,7 +213,11 @@ export class LockSession implements ConnectionGuard {
     if (this.lossReason !== undefined) throw this.loss();
   }
 
-  /** @param isInOwnSavepoint - whether a failure of the query leaves the locks of its level alone */
+  /**
+   * Sends a query, and learns from its response or error whether the server still holds the transaction.
+   *
+   * @param isInOwnSavepoint - whether the query has a savepoint of its own, so that its failure frees no lock of its level
+   */
   async send<T>(query: () => Promise<T>, isInOwnSavepoint = false): Promise<T> {
     const sentAt = performance.now();
     try {
@@ -227,7 +237,7 @@ export class LockSession implements ConnectionGuard {
   watch(stream: Readable): void {
     const read = stream.read.bind(stream);
     this.readAt = 0;
-    // A listener would start the stream.
+    // `read` is wrapped to see the reader's progress, because a `data` listener would make the stream flow.
     stream.read = (size) => {
       if (!stream.destroyed) this.readAt = performance.now();
       return read(size) as unknown;
@@ -238,7 +248,10 @@ export class LockSession implements ConnectionGuard {
     });
   }
 
-  /** A rollback frees the locks that were taken since the savepoint. A parallel call may still need one of them. */
+  /**
+   * Called after a savepoint's rollback, which frees the locks that were taken since that savepoint. If a parallel call still needs one of
+   * those locks, the whole transaction is lost.
+   */
   undone(): void {
     const places = [...this.lossListeners.values()];
     if (places.some((place) => place?.takenIn.merged.isUndone === true && !place.level.isUndone)) {
@@ -257,7 +270,8 @@ export class LockSession implements ConnectionGuard {
         failure instanceof LockLostError ? failure : { reason: failure.message.replace(/\.$/, '') },
       );
     if (!this.transaction.isBusy) return;
-    // An un-awaited query may run for ever. After a loss, the next holder waits for it.
+    // The wait is limited, because an un-awaited query may run for ever. After a loss the limit is shorter, because the next holder is
+    // waiting.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
     await within(this.transaction.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
   }
@@ -270,7 +284,7 @@ export class LockSession implements ConnectionGuard {
       if (connection.endReason !== undefined) await this.endWork();
       else if (restore !== undefined) await connection.run(restore, ROLLBACK_LIMIT_MS);
     } catch (error) {
-      // To the application, this step is a part of its COMMIT.
+      // To the application, this step is a part of its COMMIT, so the error looks like a failed COMMIT.
       throw new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
       void connection.giveBack();
@@ -286,7 +300,10 @@ export class LockSession implements ConnectionGuard {
     return connection;
   }
 
-  /** Ends the session in the server. After the end of its connection, PostgreSQL would first finish a running query. */
+  /**
+   * Ends the session in the server, over a second connection. Closing the session's own connection is not enough, because PostgreSQL would
+   * first finish a running query.
+   */
   async endWork(): Promise<void> {
     const end = this.database.dialect.oversight.endWork(
       this.grant,
@@ -304,11 +321,15 @@ export class LockSession implements ConnectionGuard {
     if (isOpen || isEnding) ending.lose({ reason, remedy });
   }
 
-  /** Set once the `ttl` is over, because the driver may report only a broken connection. */
+  /**
+   * Explains a loss that the `ttl` has caused, because the driver may report only a broken connection. Undefined while the `ttl` is not
+   * over.
+   */
   get adviceOnTtl(): string | undefined {
     if (this.leftOfTtl > 0) return undefined;
     const { refusal } = this.database.spare;
-    // `prove` keeps trying, so an older refusal shows that the process stood still for long enough to cause the loss.
+    // Only a recent failure of the spare connection explains the loss. `renewOrConfirm` keeps trying, so an older failure shows that the
+    // process itself stood still for long enough to cause the loss.
     if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
       const remedy = isServerFull(refusal.error)
         ? '. Allow each process one connection more than its pool size'
@@ -358,22 +379,24 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * The server ends a transaction that is idle for `ttl`, so that a paused holder blocks others no longer. A holder
-   * that is only busy elsewhere, such as with an HTTP call, renews the transaction every third of its `ttl`.
+   * Schedules the next renewal. The server ends a transaction that is idle for `ttl`, so that a paused holder blocks others no longer than
+   * that. A holder that is only busy elsewhere, for example with an HTTP call, therefore renews the transaction every third of its `ttl`.
    *
-   * Renewals also keep a proxy from closing the connection as idle. A waiting call sends none, and has only TCP keep-alives.
+   * Renewals also keep a proxy from closing the connection as idle. A call that is waiting for its lock sends no renewals, and has only TCP
+   * keep-alives.
    */
   private scheduleRenewal(): void {
     const { renewalInterval, silence, ttl } = this;
-    // After a failed renewal it tries again sooner, and at the latest when the `ttl` ends.
+    // After a failed renewal, the next try comes sooner, and at the latest when the `ttl` ends.
     const delay =
       silence < renewalInterval ? renewalInterval - silence : Math.min(renewalInterval / 3, ttl - silence);
     this.renewal = setTimeout(() => void this.keepAlive(), Math.max(1, delay)).unref();
   }
 
   /**
-   * Ends the transaction after a `ttl` without an answer: this process was paused or its event loop was blocked, or renewals
-   * failed. The server ends it about now, and the end of the connection makes sure of that.
+   * Ends the transaction if the server has not responded for a whole `ttl`. That happens if this process was paused, its event loop was
+   * blocked, or renewals have failed. The server ends the transaction at about this time anyway, and closing the connection makes sure of
+   * it.
    */
   endIfOver(): void {
     if (!this.transaction.isOpen || this.leftOfTtl > 0) return;
@@ -389,34 +412,40 @@ export class LockSession implements ConnectionGuard {
     if (this.transaction.isOpen) this.scheduleRenewal();
   }
 
-  /** Renews the transaction, or finds out that a query still runs in it. */
+  /** Renews the transaction if it is idle. If a query is running, this has the server confirm that instead. */
   private async prove(): Promise<void> {
     const { isBusy, hasWaitingWork } = this.transaction;
     if (!isBusy) return this.renewSoon();
-    // Inside the loop over a stream, a query waits for ever.
+    // A query is waiting behind a stream that is no longer read. That happens inside the loop over the stream, and would last for ever. So
+    // nothing is renewed, and the `ttl` ends the transaction.
     if (hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
-    // A renewal would wait for the running query. That query may never have arrived, so another connection asks for it.
+    // A renewal would wait behind the running query. That query may never have reached the server, so a second connection checks that it is
+    // really running.
     const askedAt = performance.now();
     const age = askedAt - this.knownAt;
     if (await this.database.isAtWork(this.grant.session, age, this.leftOfTtl / 2)) this.heard(askedAt);
-    // The server has sent everything, but the method still reads it.
+    // The server has sent all rows of a stream and is idle, but the method is still reading them. So a renewal is sent behind the stream.
     else if (this.readAt !== undefined) void this.renew().catch(() => undefined);
   }
 
-  /** Not awaited, because it may wait in the driver behind work on its raw client, such as a COPY. The next look asks for that. */
+  /**
+   * Sends a renewal without awaiting it, because it may be stuck behind direct work on the driver's client, such as a COPY. The next
+   * {@link renewOrConfirm} checks whether such work is running.
+   */
   private renewSoon(): void {
     this.transaction.sendFirst(() => this.renew()).catch(() => undefined);
   }
 
   /**
-   * Restarts the server's idle time of `ttl`, which becomes `duration` if that is longer. Only {@link endIfOver} limits the wait
-   * for the answer.
+   * Restarts the server's idle timeout, which is the `ttl`. If `duration` is longer, it becomes the new `ttl`. Only {@link endIfOver}
+   * limits the wait for the response.
    */
   private async renew(duration = 0): Promise<void> {
     const connection = this.openConnection;
     const ttl = Math.max(this.ttl, duration);
     const { dialect } = this.database;
-    // On PostgreSQL, `limitSilence` calls `set_config` directly, after which RDS Proxy no longer shares the connection with other clients.
+    // `limitSilence` is used only where it is needed. On PostgreSQL it calls `set_config` directly, after which RDS Proxy no longer shares
+    // the connection with other clients.
     const renewal = duration > 0 || this.isLimitNested ? dialect.limitSilence(ttl) : dialect.renew(ttl);
     await this.send(() => connection.run(renewal, Infinity));
     this.ttl = ttl;

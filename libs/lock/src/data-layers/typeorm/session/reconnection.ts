@@ -6,30 +6,32 @@ import { AnswerTimeout, pause, type WaitLimit } from '../internals/wait-limit.js
 import { poolSizeOf } from '../internals/pools.js';
 import { listenToLogins } from '../internals/private-members.js';
 
-/** The errors of PostgreSQL, and of MySQL and MariaDB, on a server that has become a replica. */
+/** The error codes of a server that has become a read-only replica. The first is PostgreSQL's, and the others are MySQL's and MariaDB's. */
 const READ_ONLY = ['25006', 1290, 1792, 1836, 3989];
 
-/** When each connection of a pool was opened. Noted from the first stale one on. */
+/** When each connection of a pool was opened. These times are recorded only once the pool's first stale connection was found. */
 const loginTimes = new WeakMap<object, number>();
 
 /**
- * The further tries of a call that found its connection dead, or on a former primary, before its method began.
+ * Retries a call whose connection was stale before its method began: the connection was dead, or led to a former primary.
  *
- * The pool is the application's, and its other idle connections are likely stale too. So the call drops one after the other, until it
- * has tried one that was opened after its first failure. It does so even with `waitTime: 0`, and a lock that an earlier try took
- * doesn't block the next.
+ * The pool belongs to the application, and its other idle connections are probably stale too. So the call drops one connection after the
+ * other, until it has tried one that was opened after its first failure. The call does so even with `waitTime: 0`, and a lock that an
+ * earlier try has taken doesn't block the next try.
  *
- * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call
- *   fails after `connectTimeout` without another try, and the connection leaves the pool.
+ * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call fails
+ *   after `connectTimeout` without another try, and the connection leaves the pool.
  * - A call inside an open transaction gets no further try, because that transaction is lost.
- * - With `quorumLock()` or `memoryLock()`, a call writes no fence, so it doesn't notice a read-only former primary. Its method fails at
- *   the first write, and the connection stays in the pool.
+ * - With `quorumLock()` or `memoryLock()`, a call writes no fence, so it doesn't notice a read-only former primary. Its method fails at the
+ *   first write, and the connection stays in the pool.
  */
 export class Reconnection {
   /** When the call found the first stale connection. */
   private since = Infinity;
   private dropped = 0;
-  /** The tag of a broken connection. The server may have granted its try, and not know yet that it is broken. */
+  /**
+   * The tag of a broken connection. The server may have granted the lock to that connection's session, and not know yet that it is broken.
+   */
   private orphan: string | undefined;
 
   constructor(
@@ -38,7 +40,7 @@ export class Reconnection {
   ) {}
 
   /**
-   * Undoes a try that has failed. Resolves to whether its connection was stale, and the call tries another.
+   * Rolls back a try that has failed. Resolves to true if the try's connection was stale, and the call should try another connection.
    *
    * A connection also looks stale if a proxy or PostgreSQL's `transaction_timeout` ends it while the call waits for its lock. The call then
    * waits again. If a connection that was opened since then ends too, the call fails with `LockUnavailableError`.
@@ -63,12 +65,12 @@ export class Reconnection {
     return true;
   }
 
-  /** Ends what the server has left of the last try, which would keep the call from its own lock. */
+  /** Ends the session that the broken connection has left in the server. That session would keep the call from getting its own lock. */
   async endOrphan(connection: PooledConnection): Promise<void> {
     const { orphan, wait } = this;
     if (orphan === undefined) return;
     const { dialect } = this.database;
-    // The session may end by itself meanwhile.
+    // An error from the server is ignored, because the session may have ended by itself in the meantime.
     const end = (): Promise<boolean> =>
       connection
         .run(dialect.oversight.endOrphan(orphan), wait.leftToReach, wait)

@@ -1,21 +1,22 @@
 /**
- * Which of the application's transactions has asked for which lock or fence. A second `dataSource.transaction()` inside the first has
- * another connection, so the database would let one of them wait for the other, which may be its own caller.
+ * Detects a call that would wait for a lock or fence of its own caller. A second `dataSource.transaction()` inside the first gets another
+ * connection. If both transactions request the same lock, the database lets one wait for the other, and sees no deadlock. So this file
+ * records which of the application's transactions has **claimed** (requested) which lock or fence.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
 import type { LockDatabase } from './lock-database.js';
 
-/** Per transaction: the names that calls have asked for in it. */
+/** For each transaction, the names of the locks and fences that calls have requested in it. */
 const ownClaims = new WeakMap<Transaction, Set<string>>();
 
-/** Per transaction: the names that transactions inside it have claimed, on other connections. */
+/** For each transaction, the names that transactions inside it have claimed on other connections, each with the claiming transaction. */
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
 /**
- * Notes a lock or fence that a call wants in a transaction, if the application has begun that.
+ * Records that a call requests a lock or fence in the transaction `own`. Only transactions that the application began are recorded.
  *
- * @throws {LockConfigurationError} a transaction around this one has it, on another connection.
+ * @throws {LockConfigurationError} a transaction around this one has the same lock or fence, on another connection.
  */
 export function claim(name: string, own: Transaction, { record, strategy }: LockDatabase): void {
   if (own.begunBy !== 'application') return;
@@ -34,7 +35,7 @@ export function claim(name: string, own: Transaction, { record, strategy }: Lock
     claimsInside.getOrInsertComputed(outer, () => new Map<string, Transaction>()).set(name, own);
 }
 
-/** A transaction on another connection that was begun inside this one, has claimed one of the names, and is not over. */
+/** Finds an unfinished transaction that was begun inside `outer`, on another connection, and has claimed one of the names. */
 export function claimantOf(names: readonly string[], outer: Transaction): Transaction | undefined {
   const claims = claimsInside.get(outer);
   return names
