@@ -1,20 +1,20 @@
 /**
- * Shows each statement that a `mysql2` connection is given. It listens in the driver, because the application can use the connection
- * past TypeORM, and `mysql2` has no hook for that. The server runs the statements in the order in which they are shown.
+ * Reports each statement that is sent on a `mysql2` connection, in the order in which the server runs them. This patches the connection
+ * itself, because the application can use the connection without TypeORM, and `mysql2` has no hook for statements.
  */
 import { randomUUID } from 'node:crypto';
 
 type Listener = (sql: string) => void;
 
-/** A query, or a run of a prepared statement. Other commands, such as a ping, have no text. */
+/** A command of `mysql2`: a query has `sql`, and the run of a prepared statement has `statement`. Others, such as a ping, have neither. */
 interface Command {
   readonly sql?: string;
   readonly statement?: { readonly query?: string };
 }
 
 /**
- * The property with a connection's listeners, which each new proxy of that connection shows too. It is no symbol, because a proxy
- * may expect texts. Each copy of the library has its own.
+ * The name of the property in which a connection keeps its listeners. Unlike the entry in a `WeakMap`, a property is also found through
+ * each new proxy of the connection. The name is no symbol, because a proxy may expect strings. Each copy of the library has its own name.
  */
 const LISTENERS: `listeners${string}` = `listeners${randomUUID()}`;
 
@@ -23,7 +23,10 @@ interface Client {
   [listeners: typeof LISTENERS]: Set<Listener> | undefined;
 }
 
-/** Returns the function that stops listening. Undefined if the driver lacks the private member that each command passes. */
+/**
+ * Calls the listener with each statement of the connection, and returns the function that stops listening. Returns undefined if this
+ * version of the driver lacks the private method `addCommand`.
+ */
 export function listenToStatements(connection: object, listener: Listener): (() => void) | undefined {
   const client = connection as Client;
   const add = client.addCommand?.bind(client);
@@ -31,7 +34,7 @@ export function listenToStatements(connection: object, listener: Listener): (() 
   const listeners = client[LISTENERS] ?? new Set<Listener>();
   if (client[LISTENERS] === undefined) {
     client[LISTENERS] = listeners;
-    // It reads nothing from `client`, because a pool's proxy may refuse that after its release.
+    // This wrapper reads nothing from `client`, because `client` may be a pool's proxy, which may throw once it has been released.
     client.addCommand = (command) => {
       const sql = command.sql ?? command.statement?.query;
       if (sql !== undefined) for (const each of listeners) each(sql);

@@ -1,3 +1,7 @@
+/**
+ * Defines the state that the library keeps for each TypeORM `DataSource`. That state is in a `WeakMap`, so the application's data source
+ * gets no new property.
+ */
 import { processGlobal } from '../../../utils/process-global.js';
 import { runAt } from '../../../core/call-tree/frames.js';
 import type { SqlFamily } from '../../../sql/statements.js';
@@ -7,24 +11,30 @@ import type { Transaction } from '../../../transactions/state/transaction.js';
 import { nextRequestOf, poolQueueOf, poolSizeOf, runsQuery, waitsForPool } from './pools.js';
 import { familyOf, type Runner, type Source } from './private-members.js';
 
-/** The async context in which another library keeps the manager of its transaction. */
+/** The async context in which another library, such as `typeorm-transactional`, keeps the `EntityManager` of its current transaction. */
 export interface ManagerContext {
   /** The manager that the running code gets from that library. */
   manager(): unknown;
-  /** If that library has just begun the transaction of this manager: a function that makes its commit hooks wait for the real commit. */
+  /**
+   * Call this when a transaction's callback has just got its manager. If the other library has begun that transaction, the result is a
+   * function that makes that library's commit hooks wait for the real commit.
+   */
   hooksOf?(manager: object): (() => void) | undefined;
 }
 
-/** A query runner on the connection of a transaction with locks. Its class is in `joining/joined-runner.ts`. */
+/** A query runner that has no connection of its own, and sends its queries in a transaction with locks: see `joining/joined-runner.ts`. */
 export interface JoinedRunner extends Runner {
   readonly joinedTransaction: Transaction;
-  /** Whether a SELECT builder has made it. It says that it is active, or TypeORM would refuse `pessimistic_write`. */
+  /**
+   * Whether a SELECT builder has created this runner for its query. Such a runner reports an active transaction, because TypeORM would
+   * otherwise reject `pessimistic_write`.
+   */
   isOfSelect: boolean;
-  /** The runner that its events name. */
+  /** The query runner that subscribers get as `event.queryRunner` for the queries of this runner. */
   readonly speaker: Runner;
-  /** Sends a query without waiting for the connection. */
+  /** Sends a query at once, without waiting in the transaction's queue. */
   sendNow(sql: string): Promise<unknown>;
-  /** The same, through the application's wrappers. */
+  /** Like {@link sendNow}, but the query passes the wrappers that the application has put around `query()`. */
   sendWrapped(sql: string): Promise<unknown>;
   /** Begins a savepoint. Resolves to undefined if the transaction has ended first. */
   begin(isolation: unknown, isManual: boolean): Promise<Level | undefined>;
@@ -36,7 +46,7 @@ export function isJoined(runner: Runner | undefined): runner is JoinedRunner {
   return runner !== undefined && 'joinedTransaction' in runner;
 }
 
-/** @param isMain - whether it is the one runner of a lock's transaction that subscribers see */
+/** @param isMain - whether to create the main runner, which subscribers see. The transaction of a lock has exactly one. */
 export type JoinedRunnerFactory = (transaction: Transaction, isMain?: boolean) => JoinedRunner;
 
 const TYPEORM_WORDING: Wording = {
@@ -49,23 +59,26 @@ const TYPEORM_WORDING: Wording = {
 export class DataSourceRecord extends TransactionSource {
   override wording = TYPEORM_WORDING;
   readonly family: SqlFamily | undefined;
-  /** Whether `patches.ts` has changed it. The patches of shared classes leave other data sources alone. */
+  /** Whether `patches.ts` has patched this data source. All data sources share TypeORM's classes, so their patches check this flag. */
   isPatched = false;
-  /** Whether an application with `integrations: { typeorm: false }` provides it. Other applications then don't patch it at its use. */
+  /**
+   * Whether an application with `integrations: { typeorm: false }` provides this data source. Other applications in the process then don't
+   * patch the data source at its first use.
+   */
   isSwitchedOff = false;
   /** Whether another global module provides a second data source under the same name. */
   hasNamesake = false;
-  /** Its `createQueryRunner` without the wrappers that have come after the start. */
+  /** The data source's `createQueryRunner` as it was at startup, without the wrappers that the application has added since. */
   earlyCreateRunner: Source['createQueryRunner'] | undefined;
-  /** Set once `typeormLock()` or `typeormTransactions()` uses it. Until then, no query joins a lock's transaction. */
+  /** Set once `typeormLock()` or `typeormTransactions()` uses this data source. Until then, no query joins a lock's transaction. */
   createJoinedRunner: JoinedRunnerFactory | undefined;
-  /** What the database answered to `ASK_ISOLATION`. */
+  /** The database's default isolation level, as the response to `ASK_ISOLATION`. Undefined until a check has needed it. */
   defaultIsolation: unknown;
-  /** That of `@nestjs-cls/transactional`, if a host has an adapter for this data source. */
+  /** The context of `@nestjs-cls/transactional`, if a `TransactionHost` has an adapter for this data source. */
   hostContext: ManagerContext | undefined;
-  /** That of `typeorm-transactional`, if the data source is registered there. */
+  /** The context of `typeorm-transactional`, if the data source is registered with that package. */
   transactionalContext: ManagerContext | undefined;
-  /** Whether a wrapper of the application has begun to connect the latest runner of {@link createOwnRunner}. */
+  /** Whether the application's wrapper of `createQueryRunner()` has called `connect()` on the latest runner of {@link createOwnRunner}. */
   private connectsNewRunners = false;
 
   constructor(readonly dataSource: Source) {
@@ -85,14 +98,17 @@ export class DataSourceRecord extends TransactionSource {
     return runAt(undefined, () => earlyCreateRunner.call(dataSource));
   }
 
-  /** Creates a query runner as the application does, with a connection of its own also inside a lock's transaction. */
+  /** Creates a query runner through all wrappers of the application. The runner gets its own connection, even inside a locked call. */
   createOwnRunner(): Runner {
     const runner = runAt(undefined, () => this.dataSource.createQueryRunner());
     this.connectsNewRunners = waitsForPool(Object(runner) as Runner);
     return runner;
   }
 
-  /** A runner that only shows what the application's wrappers make of a new one. Undefined if it is known to cost a connection. */
+  /**
+   * Creates a runner only to see what the application's wrappers of `createQueryRunner()` do to a new one. Returns undefined if the
+   * wrappers are known to connect each runner, because the sample would then cost a connection.
+   */
   sampleRunner(): Runner | undefined {
     if (this.connectsNewRunners) return undefined;
     const runner = this.createOwnRunner();

@@ -1,4 +1,7 @@
-/** Whether the application may send statements of its own in a transaction. In doubt, it may. */
+/**
+ * Detects whether the application has subscribers or wrappers around TypeORM's query runners. Such hooks may send statements of their own
+ * in a lock's transaction, for example to set a tenant. In doubt, these functions report a hook.
+ */
 import { processGlobal } from '../../../utils/process-global.js';
 import type { DataSourceRecord } from './data-source-record.js';
 import type { Runner } from './private-members.js';
@@ -13,10 +16,10 @@ export const WATCHED_METHODS = [
 
 type WatchedMethod = (typeof WATCHED_METHODS)[number];
 
-/** The methods of query runners that have nothing but TypeORM's own code, apart from the library's patch. */
+/** The methods of query runners that the application has not wrapped. Each has only TypeORM's own code and the library's patch. */
 export const plainMethods = processGlobal('plain-runner-methods', () => new WeakSet<object>());
 
-/** Whether other code has wrapped or overridden the method: on the runner or on its class, before the start or after it. */
+/** Whether other code has wrapped or overridden the method, on the runner or on its class, before or after startup. */
 export function isWrapped(runner: Runner, method: WatchedMethod): boolean {
   return !plainMethods.has(Reflect.get(runner, method));
 }

@@ -1,4 +1,7 @@
-/** Asks the pool of a data source's primary server, which is one of `pg` or of `mysql2`. `private-members.ts` lists what is read. */
+/**
+ * Reads the size, use and queue of a data source's connection pool, which TypeORM doesn't expose. That is the pool of the primary server,
+ * from `pg` or `mysql2`. `private-members.ts` lists the private members that are read.
+ */
 import { isConnected, sourceOf, type Runner, type Source } from './private-members.js';
 
 /** The requests that wait for a connection, the oldest first. */
@@ -28,7 +31,7 @@ interface Mysql2Pool {
   readonly _connectionQueue?: PoolQueue;
 }
 
-/** Undefined for a mock, and while the data source is not initialised. */
+/** Returns the driver's pool. Undefined if the data source is a mock, or is not initialised. */
 function poolOf({ driver }: Source): (PgPool & Mysql2Pool) | undefined {
   const { master, pool, poolCluster } = Object(driver) as {
     readonly master?: PgPool;
@@ -38,19 +41,22 @@ function poolOf({ driver }: Source): (PgPool & Mysql2Pool) | undefined {
   return master ?? pool ?? poolCluster?._nodes?.MASTER?.pool;
 }
 
-/** The most connections of the pool. 0 if it has no limit. */
+/** The maximum number of connections in the pool, or 0 if the pool has no limit. */
 export function poolSizeOf(source: Source): number {
   const pool = poolOf(source);
   return Number(pool?.options?.max ?? pool?.config?.connectionLimit ?? poolSizeInOptions(source));
 }
 
-/** The default of `maxConnections`. If the options suggest a larger pool than there is, the application may rely on that many holders. */
+/**
+ * The default of `maxConnections`: all but two connections of the pool, and at least half. If the data source's options name a larger pool
+ * than the driver has, the larger size counts, because the application may rely on that many holders at once.
+ */
 export function connectionsForLocks(source: Source): number {
   const size = Math.max(poolSizeOf(source), poolSizeInOptions(source) || 0);
   return Math.max(1, Math.floor(size / 2), size - 2);
 }
 
-/** A guess by the usual options. The default of both drivers is 10. */
+/** Guesses the pool's size from the data source's options. The default of both drivers is 10. */
 function poolSizeInOptions({ options }: Source): number {
   const { poolSize = 10, extra } = options as {
     readonly poolSize?: number;
@@ -59,14 +65,14 @@ function poolSizeInOptions({ options }: Source): number {
   return extra?.max ?? extra?.connectionLimit ?? poolSize;
 }
 
-/** NaN for an unknown pool. */
+/** How many connections are checked out of the pool. NaN if the pool can't be read. */
 export function connectionsInUse(source: Source): number {
   const pool = poolOf(source);
   const open = pool?.totalCount ?? pool?._allConnections?.length ?? NaN;
   return open - (pool?.idleCount ?? pool?._freeConnections?.length ?? NaN);
 }
 
-/** Undefined if it can't be found. */
+/** Returns the pool's private queue of waiting requests. Undefined if this version of the driver has no such member. */
 export function poolQueueOf(source: Source): PoolQueue | undefined {
   const pool = poolOf(source);
   const queue = pool?._pendingQueue ?? pool?._connectionQueue;
@@ -80,12 +86,12 @@ export function nextRequestOf(source: Source): object | undefined {
   return queue?.peekFront?.() ?? queue?.[0];
 }
 
-/** Only `pg` queues requests although it has an idle connection. */
+/** Whether a `pg` pool has an idle connection. Only `pg` queues requests in that state, so this is always false for `mysql2`. */
 export function hasIdleConnection(source: Source): boolean {
   return (poolOf(source)?.idleCount ?? 0) > 0;
 }
 
-/** Whether one of the pool's connections waits for the server's answer. */
+/** Whether one of the pool's connections is waiting for the server's response to a query. */
 export function runsQuery(source: Source): boolean {
   const { _clients: ofPg = [], _allConnections: ofMysql2 } = poolOf(source) ?? {};
   return (
@@ -94,7 +100,7 @@ export function runsQuery(source: Source): boolean {
   );
 }
 
-/** Whether a runner has asked this pool for a connection, and has none yet. */
+/** Whether a runner has requested a connection from the primary's pool, and has not got one yet. */
 export function waitsForPool(runner: Runner): boolean {
   const { mode, databaseConnectionPromise: asking } = runner as Runner & Readonly<Record<string, unknown>>;
   if (asking === undefined || isConnected(runner) || runner.isReleased) return false;

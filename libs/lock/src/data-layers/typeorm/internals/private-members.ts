@@ -1,6 +1,6 @@
 /**
- * All that the library uses of TypeORM 0.3 and 1 beyond its documented API. The package may not be installed, so this file also
- * has the types of the public members that the patches need. Read the table, and look up the rest as you need it.
+ * Has everything that the library uses of TypeORM 0.3 and 1 beyond the documented API. TypeORM may not be installed, so this file also
+ * declares the types of the public members that the patches need. Read the table, and look up the rest as you need it.
  *
  * | private member                                                  | used to                                                   |
  * | --------------------------------------------------------------- | --------------------------------------------------------- |
@@ -10,11 +10,11 @@
  * | the `dataSource` or `connection` of a driver                    | find the data source behind a proxy                       |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
- * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their log-in state | end log-ins that keep a pool from closing |
+ * | `ending`, `_clients`, `_closed`, `_allConnections` of pools, and their login state | end logins that keep a pool from closing |
  * | `broadcaster` of a query runner                                 | tell subscribers of the transactions that locks begin     |
  * | the constructor of a query runner, and that it calls `connect()` at once in `query()` | make joined runners                 |
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
- * | that `transaction()` calls `startTransaction()` at once | tell it from a transaction that is begun by hand |
+ * | that `transaction()` calls `startTransaction()` at once | tell its transaction from a manual transaction |
  * | `databaseConnection` of a query runner                          | tell that it is connected, watch that connection, and end it |
  * | `addCommand` of a connection of `mysql2`                        | see statements that are sent past TypeORM (`drivers/mysql2-statements.ts`) |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
@@ -36,7 +36,7 @@ import { types } from 'node:util';
 import { hasMethods, missingMembers } from '../../../utils/private-members.js';
 import type { SqlFamily } from '../../../sql/statements.js';
 
-/** A `DataSource`. */
+/** The members of TypeORM's `DataSource` that the library uses. */
 export interface Source {
   readonly options: { readonly type: string; readonly isolationLevel?: string };
   readonly driver: OfSource & { readonly database?: string; createQueryRunner(mode: 'master'): Runner };
@@ -81,7 +81,7 @@ export interface Column {
   readonly isVirtualProperty?: boolean;
 }
 
-/** A query builder that selects. */
+/** The members of TypeORM's `SelectQueryBuilder` that the library uses. */
 export interface SelectBuilder {
   readonly queryRunner?: Runner;
   readonly expressionMap: {
@@ -100,12 +100,12 @@ export interface SelectBuilder {
   };
 }
 
-/** A join, or the ids or count of a relation. The query may put its result into a property, such as `post.likes`. */
+/** A join of a SELECT builder, or its request for a relation's ids or count. `mapToProperty`, such as `post.likes`, gets the result. */
 export interface Mapping {
   readonly mapToProperty?: string;
 }
 
-/** The data source is the `connection` in TypeORM 0.3, and the `dataSource` since. */
+/** A TypeORM object that refers to its data source. That property is called `connection` in TypeORM 0.3, and `dataSource` since. */
 interface OfSource {
   readonly dataSource?: Source;
   readonly connection: Source;
@@ -113,14 +113,14 @@ interface OfSource {
 
 export type ManagerMethod = (this: Manager, ...request: unknown[]) => Promise<unknown>;
 
-/** An `EntityManager`. */
+/** The members of TypeORM's `EntityManager` that the library uses. */
 export interface Manager extends OfSource {
   readonly queryRunner?: Runner;
 }
 
 export type SubscriberEvent = `${'Before' | 'After'}Transaction${'Start' | 'Commit' | 'Rollback'}`;
 
-/** A `QueryRunner`. */
+/** The members of TypeORM's `QueryRunner` that the library uses. */
 export interface Runner extends OfSource {
   readonly manager: Manager;
   broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
@@ -140,40 +140,47 @@ export function sourceOf(part: OfSource): Source {
   return part.dataSource ?? part.connection;
 }
 
-/** Undefined for databases whose SQL the library doesn't know. */
+/** The SQL family of a data source. Undefined for databases other than PostgreSQL, MySQL and MariaDB. */
 export function familyOf({ options: { type } }: Source): SqlFamily | undefined {
   if (type === 'mariadb' || type === 'mysql') return 'mysql';
   return type === 'postgres' ? type : undefined;
 }
 
-/** TypeORM passes a query object of `pg` or `mysql2` on in place of SQL. One without a text counts as a write to unknown tables. */
+/**
+ * Returns the SQL of a query. An application may give `query()` a query object of `pg` or `mysql2` instead of a string, and TypeORM passes
+ * that on. An object without a text gives `''`, which counts as a write to unknown tables.
+ */
 export function textOfQuery(query: unknown): string {
   if (typeof query === 'string') return query;
   const { text, sql } = Object(query) as { readonly text?: unknown; readonly sql?: unknown };
   return [text, sql].find((each) => typeof each === 'string') ?? '';
 }
 
-/** The parameters of a query. A query object of the driver may have its own. */
+/** The parameters of a query: the `given` argument of `query()`, or else the `values` of the driver's query object. */
 export function parametersOfQuery(query: unknown, given: unknown): unknown {
   return given ?? (query as { readonly values?: unknown } | undefined)?.values;
 }
 
-/** The same query with another text. Only those of `mysql2` are rewritten. */
+/** Replaces the SQL of a query, which may be a query object. The object gets `sql`, because only queries of `mysql2` are rewritten. */
 export function withQueryText(query: string, text: string): string {
   if (typeof query === 'string') return text;
   return text === textOfQuery(query) ? query : Object.assign({}, query, { sql: text });
 }
 
-/** Rejects with TypeORM's own error if it doesn't know an isolation level. A runner without a connection begins the transaction. */
+/**
+ * Rejects with TypeORM's own error if TypeORM doesn't know an isolation level. To get that error, this calls `startTransaction()` on a
+ * stubbed runner, which sends nothing.
+ */
 export function checkIsolationName({ driver }: Source, isolation: string): Promise<void> {
   const nothing = (): Promise<void> => Promise.resolve();
   const stubs = { isTransactionActive: true, query: nothing, broadcaster: { broadcast: nothing } };
   return Object.assign(driver.createQueryRunner('master'), stubs).startTransaction(isolation);
 }
 
+/** The property by which TypeORM marks the type of its objects. */
 export const MARK = '@instanceof';
 
-/** By the mark that TypeORM gives its objects. It is read without getters and proxies, which other providers may have. */
+/** Recognises a `DataSource` by TypeORM's type marker. This runs no getter and no proxy trap, which other providers may have. */
 export function isDataSource(instance: unknown): instance is Source {
   return markOf(instance) === Symbol.for('DataSource');
 }
@@ -187,22 +194,24 @@ function markOf(instance: unknown): unknown {
   return Object.getOwnPropertyDescriptor(instance, MARK)?.value;
 }
 
-/** Whether an object has the methods of a data source, with or without its mark. */
+/** Whether an object has the methods of a data source, whether or not it has TypeORM's type marker. */
 export function looksLikeDataSource(instance: unknown): boolean {
   if (types.isProxy(instance)) return false;
-  // Nest has an empty object in place of a provider that is made per request.
+  // For a request-scoped provider, Nest keeps an empty object that has the class's methods. Only a real data source has a `driver`.
   return (
     hasMethods(instance, 'createQueryRunner', 'createEntityManager', 'getMetadata') &&
     Object.hasOwn(instance, 'driver')
   );
 }
 
-/** TypeORM doesn't export the classes of its query runners, so each prototype is found by an object. */
+/**
+ * Returns an object's prototype. TypeORM doesn't export the classes of its query runners, so the patches reach them through an instance.
+ */
 export function prototypeOf<Part extends object>(part: Part): Part {
   return Object.getPrototypeOf(part) as Part;
 }
 
-/** The farthest prototype of an object that has a method. */
+/** Walks up an object's prototype chain, and returns the last prototype that still has the method. */
 function baseWith<Part extends object>(method: string, part: Part): Part {
   return method in prototypeOf(part) ? baseWith(method, prototypeOf(part)) : part;
 }
@@ -212,7 +221,10 @@ export function runnersOf({ driver }: Source): Runner {
   return baseWith('startTransaction', driver.createQueryRunner('master'));
 }
 
-/** Whether a prototype still has the method that its class declares. The text of a class contains those of its methods. */
+/**
+ * Whether a prototype still has the method that its class declares, and not a wrapper. This compares source texts, because the text of a
+ * class contains the texts of its own methods.
+ */
 export function isDeclared(prototype: object, name: string): boolean {
   const textOf = (code: unknown): string => Function.prototype.toString.call(code);
   return textOf(prototype.constructor).includes(textOf(Reflect.get(prototype, name)));
@@ -229,7 +241,7 @@ interface WithDepth {
   transactionDepth: number;
 }
 
-/** 1 in a transaction, and 1 more in each savepoint that TypeORM counts. */
+/** TypeORM's `transactionDepth` of a runner: 1 in a transaction, and 1 more in each savepoint that TypeORM counts. */
 export function depthOf(runner: Runner): number {
   return (runner as Runner & WithDepth).transactionDepth;
 }
@@ -238,22 +250,25 @@ export function setDepth(runner: Runner, depth: number): void {
   (runner as Runner & WithDepth).transactionDepth = depth;
 }
 
-/** TypeORM's own runner behind a proxy or facade, or else the runner itself. */
+/** If the application has put a proxy or facade around a query runner, this returns TypeORM's own runner behind it. */
 export function runnerBehind(runner: Runner): Runner {
   return (runner.broadcaster as { readonly queryRunner?: Runner } | undefined)?.queryRunner ?? runner;
 }
 
-/** Whether `connect()` was awaited. */
+/** Whether the runner has got its connection, which means that `connect()` has finished. */
 export function isConnected(runner: Runner): boolean {
   return connectionOf(runner) !== undefined;
 }
 
-/** The driver's connection. Unlike `connect()`, it passes no wrapper of the application. */
+/** Returns the runner's connection of `pg` or `mysql2`. Unlike `connect()`, this runs no wrapper of the application. */
 export function connectionOf(runner: Runner): object | undefined {
   return Reflect.get(runner, 'databaseConnection') as object | undefined;
 }
 
-/** Ends the connection of a runner that is not released. The pool of `mysql2` then forgets it by itself. */
+/**
+ * Ends a runner's connection after the application's wrapper of `release()` has thrown, so that the pool doesn't lose that connection for
+ * good. A `pg` pool must then be told of the release. A `mysql2` pool forgets an ended connection by itself.
+ */
 export async function releasePastWrappers(
   runner: Runner,
   end: (client: unknown) => Promise<void>,
@@ -263,6 +278,7 @@ export async function releasePastWrappers(
   await (runner as { releasePostgresConnection?(): Promise<void> }).releasePostgresConnection?.();
 }
 
+/** The private members that this version of TypeORM lacks on its query runners. */
 export function missingOfRunners({ driver }: Source): readonly string[] {
   return missingMembers(driver.createQueryRunner('master'), ['transactionDepth', 'broadcaster.broadcast']);
 }
@@ -282,7 +298,10 @@ export interface RunnerMethods<Isolation> {
 
 type RunnerClass<Isolation> = new (driver: object, mode: 'master') => RunnerMethods<Isolation>;
 
-/** The class of the driver's query runners. Its depth can only be read: it comes from the subclass's `depth`. */
+/**
+ * Returns the base class for joined runners, which extends the query runner of the data source's driver. Its `transactionDepth` ignores
+ * assignments, and shows the `depth` of the subclass.
+ */
 export function runnerClassOf<Isolation>({ driver }: Source): RunnerClass<Isolation> {
   const Runners = driver.createQueryRunner('master').constructor as RunnerClass<Isolation>;
   return class extends Runners {
@@ -300,7 +319,10 @@ export interface DriverClient extends EventEmitter {
   end(callback: () => void): void;
 }
 
-/** The driver of PostgreSQL has `master` and `slaves`. That of MySQL and MariaDB has `pool`, `mysql` and `createConnectionOptions`. */
+/**
+ * Private members of TypeORM's drivers. The PostgreSQL driver has `master` and `slaves`. The MySQL and MariaDB driver has `pool`, `mysql`
+ * and `createConnectionOptions`.
+ */
 interface DriverInternals {
   readonly master?: EventEmitter & {
     readonly Client: new (options: object) => DriverClient;
@@ -317,7 +339,7 @@ function internalsOf({ driver }: Source): DriverInternals {
   return driver as unknown as DriverInternals;
 }
 
-/** A new connection with the settings of the pool. It is not connected yet. */
+/** Creates a connection outside the pool, with the pool's settings. The caller must still connect it. */
 export function newClientOf(source: Source): DriverClient {
   const driver = internalsOf(source);
   const { master, options } = driver;
@@ -327,7 +349,7 @@ export function newClientOf(source: Source): DriverClient {
   );
 }
 
-/** What {@link newClientOf} lacks. Call it when the data source is initialised. */
+/** The private members that {@link newClientOf} needs and this version of TypeORM lacks. The data source must be initialised. */
 export function missingOfDriver(source: Source): readonly string[] {
   const members =
     familyOf(source) === 'postgres'
@@ -336,13 +358,16 @@ export function missingOfDriver(source: Source): readonly string[] {
   return missingMembers(source.driver, members);
 }
 
-/** The pools of `pg`. Empty for other databases. */
+/** The `pg` pools of the primary and of the replicas. Empty for other databases. */
 export function pgPoolsOf(source: Source): readonly EventEmitter[] {
   const { master, slaves = [] } = internalsOf(source);
   return master === undefined ? slaves : [master, ...slaves];
 }
 
-/** Undefined unless the primary's pool is closing. Then the sockets of its connections that have not logged in yet. */
+/**
+ * While the primary's pool is closing, returns the sockets of the pool's connections that have not finished their login. Returns undefined
+ * at any other time.
+ */
 export function loginsOfClosingPool(source: Source): readonly (Readable | undefined)[] | undefined {
   const { master, pool } = internalsOf(source) as {
     master?: { ending?: boolean; _clients?: { _connecting?: boolean; connection?: { stream?: Readable } }[] };
@@ -357,19 +382,22 @@ export function loginsOfClosingPool(source: Source): readonly (Readable | undefi
   return all?.filter((each) => each.authorized === false).map((each) => each.stream);
 }
 
-/** Tells the listener of each new connection to the primary. MySQL with `replication` has no such pool, and tells nothing. */
+/**
+ * Calls the listener for each new connection in the primary's pool. With MySQL and `replication`, the driver has no such pool, so the
+ * listener is never called.
+ */
 export function listenToLogins(source: Source, listener: (connection: object) => void): void {
   const { master, pool } = internalsOf(source);
   const [emitter, event] = master === undefined ? [pool, 'connection'] : [master, 'connect'];
   if (emitter?.listeners(event).includes(listener) === false) emitter.on(event, listener);
 }
 
-/** Makes a SELECT builder take these rows in place of asking the database. */
+/** Makes a SELECT builder build its entities from these rows, without querying the database. */
 export function withRawRows<Builder extends object>(builder: Builder, rows: readonly object[]): Builder {
   return Object.assign(builder, { loadRawResults: () => Promise.resolve(rows) });
 }
 
-/** What {@link withRawRows} lacks. */
+/** The private members that {@link withRawRows} needs and this version of TypeORM lacks. */
 export function missingOfBuilder(builder: object): readonly string[] {
   return missingMembers(builder, ['loadRawResults']);
 }

@@ -1,10 +1,13 @@
-/** Finds TypeORM's own objects behind the proxies that Nest's container may hold. Repositories and runners know only those objects. */
+/**
+ * Finds TypeORM's own objects behind proxies. Nest's container may hold a proxy of a data source, while repositories and query runners
+ * refer to the data source itself.
+ */
 import { types } from 'node:util';
 import { hasMethods } from '../../../utils/private-members.js';
 import { attempt, ownValue } from '../../../utils/provider-proxies.js';
 import { isDataSource, runnerBehind, sourceOf, type Runner, type Source } from './private-members.js';
 
-/** The data source that a proxy wraps. Any other provider stays as it is. */
+/** If a provider is a proxy of a data source, returns that data source. Any other provider is returned unchanged. */
 export function sourceBehind<T>(provided: T): T {
   if (!types.isProxy(provided) || !attempt(() => hasMethods(provided, 'createQueryRunner'))) return provided;
   const source = attempt(() => sourceOf(Object(ownValue(provided as object, 'driver')) as Source['driver']));
@@ -12,8 +15,9 @@ export function sourceBehind<T>(provided: T): T {
 }
 
 /**
- * {@link sourceBehind} for a proxy that replaces methods, as that of Nest's option `instrument` does. Any other proxy stays, because it
- * may stand for another tenant at each call, or prepare runners for one. So does one that shows another tenant's driver now.
+ * Like {@link sourceBehind}, but unwraps only a proxy that replaces methods, as the proxies of Nest's option `instrument` do. Any other
+ * proxy is kept, because it may stand for another tenant at each call, or prepare runners for a tenant. A proxy that currently shows the
+ * driver of another tenant is kept, too.
  */
 export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 'query', unknown>>(
   provided: T,
@@ -25,7 +29,10 @@ export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 
   return hasSameMethods ? provided : source;
 }
 
-/** The proxy of a runner runs some calls on the runner itself, and the runner's manager runs all there. */
+/**
+ * Returns the runner behind a proxy. The library must recognise both objects, because a proxy runs some calls on the runner itself, and the
+ * runner's manager runs all its calls there.
+ */
 export function withoutProxy(runner: Runner): Runner {
   return types.isProxy(runner) ? runnerBehind(runner) : runner;
 }

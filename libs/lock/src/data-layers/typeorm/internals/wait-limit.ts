@@ -2,24 +2,24 @@ import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
 import { LATE_ANSWER_MS } from '../../../contracts/lock-strategy.js';
 
 /**
- * How long one call may still wait, and what ends its waiting: its signal, or the strategy's shutdown.
+ * Tracks how long one call may still wait, and ends the wait early when the call's signal aborts or the strategy shuts down.
  *
- * `waitTime` limits the wait for the *lock*. Reaching the *database* (a connection, an answer) has a limit of its own,
- * which is at least `connectTimeout`. A non-waiting call needs that time as well.
+ * There are two limits. `waitTime` limits the wait for the *lock*. The time to reach the *database*, which means to get a connection and a
+ * response, is at least `connectTimeout`. Even a call with `waitTime: 0` needs that time.
  */
 export class WaitLimit {
   /** Why the call has given up, if it has. */
   reason: Error | undefined;
   private startedAt = performance.now();
-  /** After how many milliseconds the call began to reach the database. */
+  /** When the current `connectTimeout` began, in milliseconds since the start of the wait. */
   private reachesFrom = 0;
-  /** After how many milliseconds the time of {@link allowLateAnswer} ends. */
+  /** When the extra time of {@link allowLateResponse} ends, in milliseconds since the start of the wait. */
   private lateUntil = 0;
   private readonly onSignal = (): void => this.abort(this.signal?.reason as Error);
   /** Ends the current wait. A call waits for one thing at a time. */
   private giveUp: ((reason: Error) => void) | undefined;
 
-  /** The defaults are for statements that don't wait for a lock. */
+  /** The defaults suit a statement that waits for no lock. */
   constructor(
     readonly waitTime = 0,
     readonly connectTimeout = 5_000,
@@ -46,27 +46,30 @@ export class WaitLimit {
     );
   }
 
-  /** Doesn't count this many milliseconds as waiting. */
+  /** Extends all limits by this many milliseconds, for a delay that must not count as waiting. */
   prolong(duration: number): void {
     this.startedAt += duration;
   }
 
-  /** Gives a whole `connectTimeout` to a call that has spent its time behind others. */
+  /** Starts `connectTimeout` again, for a call that has used its time in a queue behind other calls. */
   reachAnew(): void {
     this.reachesFrom = this.waited;
   }
 
-  /** For a call that has only a remainder of its wait. However often this is called, it adds {@link LATE_ANSWER_MS} at most. */
+  /**
+   * Gives the database time to respond to a call that has little or nothing left of its `waitTime`. However often this is called, the extra
+   * time ends at most {@link MIN_RESPONSE_TIME_MS} after the `waitTime`.
+   */
   allowLateAnswer(): void {
     this.lateUntil = Math.min(this.waited, this.waitTime) + LATE_ANSWER_MS;
   }
 
-  /** Milliseconds after which the answer to a statement is overdue, if that waits for this long in the database. */
+  /** The timeout, in milliseconds, for the response to a statement that may wait `waitTime` inside the database. */
   answerLimitFor(waitTime: number): number {
     return Math.max(waitTime + this.connectTimeout, this.lateUntil - this.waited);
   }
 
-  /** Milliseconds after which an answer to a statement that waits for the lock is overdue. */
+  /** The timeout, in milliseconds, for the response to a statement that waits for the lock with the rest of the call's `waitTime`. */
   get answerLimit(): number {
     return this.answerLimitFor(this.left);
   }
@@ -81,9 +84,9 @@ export class WaitLimit {
   }
 
   /**
-   * Settles like the promise, but not later than the limit (milliseconds), and with the reason when the wait is aborted.
+   * Waits for a promise, for at most `limit` milliseconds. If the wait is aborted first, this rejects with the abort's reason.
    *
-   * @throws {AnswerTimeout}
+   * @throws {ResponseTimeout} the limit has passed.
    */
   until<T>(promise: Promise<T>, limit: number): Promise<T> {
     return new Promise<T>((resolve, reject) => {
@@ -96,7 +99,7 @@ export class WaitLimit {
         if (this.giveUp === giveUp) this.giveUp = undefined;
       };
       const tellOver = (): void => giveUp(new AnswerTimeout(`no answer within ${Math.round(limit)} ms`));
-      // After a pause of the process, Node runs timers before it reads answers that have arrived.
+      // After a pause of the process, Node runs timers before it reads the responses that have arrived. `setImmediate` lets those win.
       const onTimer = (): void => void setImmediate(tellOver);
       const timer = limit === Infinity ? undefined : setTimeout(onTimer, Math.min(limit, LONGEST_TIMER));
       this.giveUp = giveUp;
@@ -114,13 +117,13 @@ export class WaitLimit {
   }
 }
 
-/** The database gave no answer in time. */
+/** The database has not responded in time. */
 export class AnswerTimeout extends Error {}
 
-/** A {@link AnswerTimeout} whose message names the cause, so that no other is suggested. */
+/** A {@link ResponseTimeout} whose message already names the cause, so that the error for the user suggests no other cause. */
 export class ExplainedLimit extends AnswerTimeout {}
 
-/** Settles like the promise, but not later than the limit, in milliseconds. */
+/** Waits for a promise, and rejects with a {@link ResponseTimeout} after `limit` milliseconds. */
 export function within<T>(promise: Promise<T>, limit: number): Promise<T> {
   return new WaitLimit().until(promise, limit);
 }

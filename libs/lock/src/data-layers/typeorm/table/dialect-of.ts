@@ -1,3 +1,4 @@
+/** Chooses the SQL dialect for a TypeORM data source: PostgreSQL, MySQL or MariaDB. */
 import type { DataSource } from 'typeorm';
 import { databaseOfVersion, type DatabaseUser, unsupportedDatabase } from '../../../sql/databases.js';
 import { lockTableIn } from '../../../sql/lock-table.js';
@@ -13,7 +14,7 @@ import { PostgresDialect } from '../../../sql/postgres/postgres-dialect.js';
 /**
  * The dialect of a data source's database. The lock table is in the data source's schema, if it names one.
  *
- * @param version - what the server answered to `ASK_VERSION`. Without it, the dialect is a guess if {@link needsVersion}.
+ * @param version - the server's response to `ASK_VERSION`. Without it, the dialect is only a guess where {@link needsVersion} is true.
  * @throws {LockConfigurationError} the database is not supported.
  */
 export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: string): Dialect {
@@ -29,12 +30,12 @@ export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: 
 
 const pgpools = new WeakMap<DataSource, Pgpool>();
 
-/** `typeormLock()` and `typeormTransactions()` share one probe. */
+/** The detector of Pgpool for a data source. `typeormLock()` and `typeormTransactions()` share it, so that only one of them probes. */
 function pgpoolOf(dataSource: DataSource): Pgpool {
   return pgpools.getOrInsertComputed(dataSource, () => new Pgpool());
 }
 
-/** Both of these types work with both servers. */
+/** Whether only the server's version can tell the dialect. TypeORM's types `mysql` and `mariadb` both work with either server. */
 export function needsVersion({ options: { type } }: DataSource): boolean {
   return type === 'mariadb' || type === 'mysql';
 }

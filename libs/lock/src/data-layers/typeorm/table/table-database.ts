@@ -2,7 +2,7 @@ import type { DataSource } from 'typeorm';
 import type { StatementResult, Statements } from '../../../sql/script.js';
 import type { Dialect } from '../../../sql/dialect.js';
 
-/** What the care of the lock table needs of its database. */
+/** What `TableCheck` needs of a `LockDatabase`. */
 export interface TableDatabase {
   readonly dataSource: DataSource;
   readonly dialect: Dialect;
@@ -11,6 +11,6 @@ export interface TableDatabase {
   identify(): Promise<Dialect>;
   /** Runs statements on a connection of their own. */
   run(statements: Statements): Promise<readonly StatementResult[]>;
-  /** The same while the pool is full. `limit`: milliseconds to reach the database. */
+  /** Like {@link run}, but also works while the pool is full. `limit` is the time to reach the database, in milliseconds. */
   ask(statements: Statements, limit: number): Promise<readonly StatementResult[]>;
 }
