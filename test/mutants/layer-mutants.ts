@@ -91,7 +91,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     "tells a runner's commit in the call's context",
-    ['data-layers/typeorm/joining/joined-runner', 'keepCommitContext(record)', '(tell) => tell()'],
+    ['data-layers/typeorm/joining/joined-runner', 'captureCommitContext(record)', '(tell) => tell()'],
     EVENTS,
   ),
   layerThat(

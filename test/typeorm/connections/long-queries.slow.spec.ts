@@ -156,10 +156,10 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     const dataSource = await bench.openDataSource({ poolSize: 2 });
     const database = new LockDatabase(contextOf(dataSource));
     const { dialect } = database;
-    const connection = await database.checkouts.forQuestion(new WaitLimit(0, 5_000));
+    const connection = await database.checkouts.forLibraryStatements(new WaitLimit(0, 5_000));
     const begin = dialect.beginFenced([], 0, 60_000);
     const { session } = dialect.grantOf(await connection.run(begin, 5_000), 0);
-    const isAtWork = (age: number): Promise<boolean> => database.isAtWork(session, age, 10_000);
+    const isAtWork = (age: number): Promise<boolean> => database.isRunningQuery(session, age, 10_000);
     expect(await isAtWork(0)).toBe(false);
     const query = connection.run(sleepFor(20), 30_000).catch(() => undefined);
     await eventually('it works', () => isAtWork(0));

@@ -29,9 +29,9 @@ export interface JoinedRunner extends Runner {
    * Whether a SELECT builder has created this runner for its query. Such a runner reports an active transaction, because TypeORM would
    * otherwise reject `pessimistic_write`.
    */
-  isOfSelect: boolean;
+  isForSelectBuilder: boolean;
   /** The query runner that subscribers get as `event.queryRunner` for the queries of this runner. */
-  readonly speaker: Runner;
+  readonly eventRunner: Runner;
   /** Sends a query at once, without waiting in the transaction's queue. */
   sendNow(sql: string): Promise<unknown>;
   /** Like {@link sendNow}, but the query passes the wrappers that the application has put around `query()`. */

@@ -102,8 +102,9 @@ export function runsQuery(source: Source): boolean {
 
 /** Whether a runner has requested a connection from the primary's pool, and has not got one yet. */
 export function waitsForPool(runner: Runner): boolean {
-  const { mode, databaseConnectionPromise: asking } = runner as Runner & Readonly<Record<string, unknown>>;
-  if (asking === undefined || isConnected(runner) || runner.isReleased) return false;
+  const { mode, databaseConnectionPromise: connecting } = runner as Runner &
+    Readonly<Record<string, unknown>>;
+  if (connecting === undefined || isConnected(runner) || runner.isReleased) return false;
   const { replication } = sourceOf(runner).options as {
     readonly replication?: { readonly slaves?: readonly object[] };
   };

@@ -39,7 +39,7 @@ import type { SqlFamily } from '../../../sql/statements.js';
 /** The members of TypeORM's `DataSource` that the library uses. */
 export interface Source {
   readonly options: { readonly type: string; readonly isolationLevel?: string };
-  readonly driver: OfSource & { readonly database?: string; createQueryRunner(mode: 'master'): Runner };
+  readonly driver: HasDataSource & { readonly database?: string; createQueryRunner(mode: 'master'): Runner };
   readonly manager: Manager;
   readonly entityMetadatas: readonly Entity[];
   readonly subscribers: readonly Readonly<Record<string, unknown>>[];
@@ -106,7 +106,7 @@ export interface Mapping {
 }
 
 /** A TypeORM object that refers to its data source. That property is called `connection` in TypeORM 0.3, and `dataSource` since. */
-interface OfSource {
+interface HasDataSource {
   readonly dataSource?: Source;
   readonly connection: Source;
 }
@@ -114,14 +114,14 @@ interface OfSource {
 export type ManagerMethod = (this: Manager, ...request: unknown[]) => Promise<unknown>;
 
 /** The members of TypeORM's `EntityManager` that the library uses. */
-export interface Manager extends OfSource {
+export interface Manager extends HasDataSource {
   readonly queryRunner?: Runner;
 }
 
 export type SubscriberEvent = `${'Before' | 'After'}Transaction${'Start' | 'Commit' | 'Rollback'}`;
 
 /** The members of TypeORM's `QueryRunner` that the library uses. */
-export interface Runner extends OfSource {
+export interface Runner extends HasDataSource {
   readonly manager: Manager;
   broadcaster: { broadcast(event: SubscriberEvent): Promise<void> };
   readonly isTransactionActive: boolean;
@@ -136,7 +136,7 @@ export interface Runner extends OfSource {
   release: (this: Runner) => Promise<void>;
 }
 
-export function sourceOf(part: OfSource): Source {
+export function sourceOf(part: HasDataSource): Source {
   return part.dataSource ?? part.connection;
 }
 
@@ -182,14 +182,14 @@ export const MARK = '@instanceof';
 
 /** Recognises a `DataSource` by TypeORM's type marker. This runs no getter and no proxy trap, which other providers may have. */
 export function isDataSource(instance: unknown): instance is Source {
-  return markOf(instance) === Symbol.for('DataSource');
+  return typeMarkerOf(instance) === Symbol.for('DataSource');
 }
 
 export function isManager(instance: unknown): instance is Manager {
-  return markOf(instance) === Symbol.for('EntityManager');
+  return typeMarkerOf(instance) === Symbol.for('EntityManager');
 }
 
-function markOf(instance: unknown): unknown {
+function typeMarkerOf(instance: unknown): unknown {
   if (typeof instance !== 'object' || instance === null || types.isProxy(instance)) return undefined;
   return Object.getOwnPropertyDescriptor(instance, MARK)?.value;
 }
@@ -212,13 +212,13 @@ export function prototypeOf<Part extends object>(part: Part): Part {
 }
 
 /** Walks up an object's prototype chain, and returns the last prototype that still has the method. */
-function baseWith<Part extends object>(method: string, part: Part): Part {
-  return method in prototypeOf(part) ? baseWith(method, prototypeOf(part)) : part;
+function basePrototypeWith<Part extends object>(method: string, part: Part): Part {
+  return method in prototypeOf(part) ? basePrototypeWith(method, prototypeOf(part)) : part;
 }
 
 /** The prototype of TypeORM's own query runners for this database, also if the driver makes those of a subclass. */
-export function runnersOf({ driver }: Source): Runner {
-  return baseWith('startTransaction', driver.createQueryRunner('master'));
+export function runnerPrototypeOf({ driver }: Source): Runner {
+  return basePrototypeWith('startTransaction', driver.createQueryRunner('master'));
 }
 
 /**
@@ -234,7 +234,10 @@ export function isDeclared(prototype: object, name: string): boolean {
 export type Prototypes = readonly [sources: Source, managers: Manager];
 
 export function prototypesOf(source: Source): Prototypes {
-  return [baseWith('transaction', source), baseWith('transaction', source.createEntityManager())];
+  return [
+    basePrototypeWith('transaction', source),
+    basePrototypeWith('transaction', source.createEntityManager()),
+  ];
 }
 
 interface WithDepth {
@@ -269,7 +272,7 @@ export function connectionOf(runner: Runner): object | undefined {
  * Ends a runner's connection after the application's wrapper of `release()` has thrown, so that the pool doesn't lose that connection for
  * good. A `pg` pool must then be told of the release. A `mysql2` pool forgets an ended connection by itself.
  */
-export async function releasePastWrappers(
+export async function releaseBypassingWrappers(
   runner: Runner,
   end: (client: unknown) => Promise<void>,
 ): Promise<void> {
@@ -279,7 +282,7 @@ export async function releasePastWrappers(
 }
 
 /** The private members that this version of TypeORM lacks on its query runners. */
-export function missingOfRunners({ driver }: Source): readonly string[] {
+export function missingRunnerMembers({ driver }: Source): readonly string[] {
   return missingMembers(driver.createQueryRunner('master'), ['transactionDepth', 'broadcaster.broadcast']);
 }
 
@@ -350,7 +353,7 @@ export function newClientOf(source: Source): DriverClient {
 }
 
 /** The private members that {@link newClientOf} needs and this version of TypeORM lacks. The data source must be initialised. */
-export function missingOfDriver(source: Source): readonly string[] {
+export function missingDriverMembers(source: Source): readonly string[] {
   const members =
     familyOf(source) === 'postgres'
       ? ['master.Client', 'master.options']
@@ -398,6 +401,6 @@ export function withRawRows<Builder extends object>(builder: Builder, rows: read
 }
 
 /** The private members that {@link withRawRows} needs and this version of TypeORM lacks. */
-export function missingOfBuilder(builder: object): readonly string[] {
+export function missingBuilderMembers(builder: object): readonly string[] {
   return missingMembers(builder, ['loadRawResults']);
 }

@@ -8,9 +8,9 @@ describe('the remainder of a wait', () => {
     const wait = new WaitLimit(5_000, connectTimeout);
     const leftAfter = (duration: number) => {
       jest.advanceTimersByTime(duration);
-      wait.allowLateAnswer();
-      expect(wait.answerLimit).toBeGreaterThanOrEqual(wait.leftToReach);
-      return wait.leftToReach;
+      wait.allowLateResponse();
+      expect(wait.responseTimeout).toBeGreaterThanOrEqual(wait.leftToReachDatabase);
+      return wait.leftToReachDatabase;
     };
     expect([1_000, 3_900, 500, 600].map(leftAfter)).toEqual([4_000, 1_000, 600, 0]);
   });

@@ -12,9 +12,9 @@ export class WaitLimit {
   reason: Error | undefined;
   private startedAt = performance.now();
   /** When the current `connectTimeout` began, in milliseconds since the start of the wait. */
-  private reachesFrom = 0;
+  private connectTimeoutFrom = 0;
   /** When the extra time of {@link allowLateResponse} ends, in milliseconds since the start of the wait. */
-  private lateUntil = 0;
+  private lateResponseUntil = 0;
   private readonly onSignal = (): void => this.abort(this.signal?.reason as Error);
   /** Ends the current wait. A call waits for one thing at a time. */
   private giveUp: ((reason: Error) => void) | undefined;
@@ -39,10 +39,11 @@ export class WaitLimit {
   }
 
   /** Milliseconds that are left to reach the database. */
-  get leftToReach(): number {
+  get leftToReachDatabase(): number {
     return Math.max(
       0,
-      Math.max(this.waitTime, this.reachesFrom + this.connectTimeout, this.lateUntil) - this.waited,
+      Math.max(this.waitTime, this.connectTimeoutFrom + this.connectTimeout, this.lateResponseUntil) -
+        this.waited,
     );
   }
 
@@ -52,26 +53,26 @@ export class WaitLimit {
   }
 
   /** Starts `connectTimeout` again, for a call that has used its time in a queue behind other calls. */
-  reachAnew(): void {
-    this.reachesFrom = this.waited;
+  restartConnectTimeout(): void {
+    this.connectTimeoutFrom = this.waited;
   }
 
   /**
    * Gives the database time to respond to a call that has little or nothing left of its `waitTime`. However often this is called, the extra
    * time ends at most {@link MIN_RESPONSE_TIME_MS} after the `waitTime`.
    */
-  allowLateAnswer(): void {
-    this.lateUntil = Math.min(this.waited, this.waitTime) + LATE_ANSWER_MS;
+  allowLateResponse(): void {
+    this.lateResponseUntil = Math.min(this.waited, this.waitTime) + LATE_ANSWER_MS;
   }
 
   /** The timeout, in milliseconds, for the response to a statement that may wait `waitTime` inside the database. */
-  answerLimitFor(waitTime: number): number {
-    return Math.max(waitTime + this.connectTimeout, this.lateUntil - this.waited);
+  responseTimeoutFor(waitTime: number): number {
+    return Math.max(waitTime + this.connectTimeout, this.lateResponseUntil - this.waited);
   }
 
   /** The timeout, in milliseconds, for the response to a statement that waits for the lock with the rest of the call's `waitTime`. */
-  get answerLimit(): number {
-    return this.answerLimitFor(this.left);
+  get responseTimeout(): number {
+    return this.responseTimeoutFor(this.left);
   }
 
   abort(reason: Error): void {
@@ -98,9 +99,10 @@ export class WaitLimit {
         clearTimeout(timer);
         if (this.giveUp === giveUp) this.giveUp = undefined;
       };
-      const tellOver = (): void => giveUp(new AnswerTimeout(`no answer within ${Math.round(limit)} ms`));
+      const rejectWithTimeout = (): void =>
+        giveUp(new ResponseTimeout(`no answer within ${Math.round(limit)} ms`));
       // After a pause of the process, Node runs timers before it reads the responses that have arrived. `setImmediate` lets those win.
-      const onTimer = (): void => void setImmediate(tellOver);
+      const onTimer = (): void => void setImmediate(rejectWithTimeout);
       const timer = limit === Infinity ? undefined : setTimeout(onTimer, Math.min(limit, LONGEST_TIMER));
       this.giveUp = giveUp;
       promise.then((value) => {
@@ -118,10 +120,10 @@ export class WaitLimit {
 }
 
 /** The database has not responded in time. */
-export class AnswerTimeout extends Error {}
+export class ResponseTimeout extends Error {}
 
 /** A {@link ResponseTimeout} whose message already names the cause, so that the error for the user suggests no other cause. */
-export class ExplainedLimit extends AnswerTimeout {}
+export class ExplainedTimeout extends ResponseTimeout {}
 
 /** Waits for a promise, and rejects with a {@link ResponseTimeout} after `limit` milliseconds. */
 export function within<T>(promise: Promise<T>, limit: number): Promise<T> {
@@ -131,6 +133,6 @@ export function within<T>(promise: Promise<T>, limit: number): Promise<T> {
 /** Resolves after this many milliseconds, or rejects when the wait is aborted. */
 export async function pause(duration: number, wait = new WaitLimit()): Promise<void> {
   await wait.until(new Promise<void>(() => undefined), duration).catch((error: unknown) => {
-    if (!(error instanceof AnswerTimeout)) throw error;
+    if (!(error instanceof ResponseTimeout)) throw error;
   });
 }

@@ -27,14 +27,14 @@ export async function failIfBlocked<T>(
   advice: string,
 ): Promise<T> {
   const { transaction } = around;
-  let isAnswered = false;
+  let hasResponse = false;
   let cancelling: Promise<unknown> | undefined;
   const cancel = async (): Promise<unknown> => {
     const [own, blocked] = [await around.connect(), await runner.connect()];
     // If the query runs on another server, its process id would name an unrelated session on the transaction's server.
     if (serverOf(own) !== serverOf(blocked)) return [];
     const sql = cancelIfBlockedBy(sessionOf(own), sessionOf(blocked));
-    return transaction.sendFirst(async () => (isAnswered ? [] : around.send(sql)));
+    return transaction.sendFirst(async () => (hasResponse ? [] : around.send(sql)));
   };
   const timer = setInterval(() => {
     const isIdle =
@@ -52,7 +52,7 @@ export async function failIfBlocked<T>(
       { key: transaction.firstKey, cause },
     );
   } finally {
-    isAnswered = true;
+    hasResponse = true;
     clearInterval(timer);
   }
 }

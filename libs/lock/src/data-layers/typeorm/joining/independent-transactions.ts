@@ -14,7 +14,7 @@ type Work = (manager: Manager) => Promise<unknown>;
  * Wraps the callback of a `dataSource.transaction()` that becomes a savepoint. The propagation mode can't be read here. But only
  * `REQUIRES_NEW` and `NESTED` make `typeorm-transactional` replace a manager that its context already has, so the wrapper looks for that.
  */
-export function unlessIndependent(transaction: Transaction, work: Work): Work {
+export function rejectIndependentWrites(transaction: Transaction, work: Work): Work {
   const { source } = runnerLinkOf(transaction);
   const context = managerContextsOf(source).find((each) => each === source.transactionalContext);
   if (context === undefined || (context.manager() ?? undefined) === undefined) return work;

@@ -50,8 +50,10 @@ export function callsOutside(
 }
 
 function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | undefined {
-  const mark = manualNodesAround(currentFrame()).find((each) => each.transaction === transaction);
-  const kept = call.holds.flatMap((hold) => mark?.keep(call, hold, call.options.whenLost === 'throw') ?? []);
+  const manualNode = manualNodesAround(currentFrame()).find((each) => each.transaction === transaction);
+  const kept = call.holds.flatMap(
+    (hold) => manualNode?.keep(call, hold, call.options.whenLost === 'throw') ?? [],
+  );
   if (kept.length === 0 || !transaction.isOpen) return undefined;
   const known = users.get(transaction) ?? new WeakMap<HoldingCall, Promise<unknown> | undefined>();
   const keeping = Promise.all(kept).then(() => known.has(call) && known.set(call, undefined));
@@ -78,7 +80,7 @@ export interface KeyOwner {
   readonly transaction: Transaction;
   readonly keys: readonly string[];
   /** Whether the running calls certainly belong to that transaction. False if its node may have leaked into their async context. */
-  readonly isTheirs: boolean;
+  readonly isCertainOwner: boolean;
 }
 
 /**
@@ -87,14 +89,20 @@ export interface KeyOwner {
  */
 export function keyOwnerAround(source: object, own: Transaction | undefined): KeyOwner | undefined {
   const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));
-  for (const mark of nodesOf(currentFrame()).filter(isManualNode)) {
-    const transaction = mark.transaction as Transaction;
-    if (mark.source !== source || mark.isOver || transaction === own || transaction.frame !== undefined)
+  for (const manualNode of nodesOf(currentFrame()).filter(isManualNode)) {
+    const transaction = manualNode.transaction as Transaction;
+    if (
+      manualNode.source !== source ||
+      manualNode.isOver ||
+      transaction === own ||
+      transaction.frame !== undefined
+    )
       continue;
     const keys = holds
-      .filter((hold) => mark.lenderOf(hold)?.keeping !== undefined)
+      .filter((hold) => manualNode.lenderOf(hold)?.keeping !== undefined)
       .map(({ granted }) => granted.key);
-    if (keys.length > 0) return { transaction, keys, isTheirs: mark.isCertain || isUsedAround(transaction) };
+    if (keys.length > 0)
+      return { transaction, keys, isCertainOwner: manualNode.isCertain || isUsedAround(transaction) };
   }
   return undefined;
 }

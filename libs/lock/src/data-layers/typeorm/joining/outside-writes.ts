@@ -32,8 +32,8 @@ export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recov
  * method. After `insert()` or `update()`, that manager has a runner without a transaction. The mark lets writes through that runner pass
  * {@link refusalOfOutsideWrite} with only a warning.
  */
-export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
-  if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return tell();
+export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
+  if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return broadcast();
   const hooks = {
     kind: 'step' as const,
     hooksOf: runner,
@@ -41,7 +41,7 @@ export function asEntityHooks<T>(runner: Runner, tell: () => T): T {
       return runner.isReleased;
     },
   };
-  return runner.isTransactionActive ? tell() : runInside(hooks, tell);
+  return runner.isTransactionActive ? broadcast() : runInside(hooks, broadcast);
 }
 
 /**

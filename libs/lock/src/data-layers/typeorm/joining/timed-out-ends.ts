@@ -13,34 +13,35 @@ import type { Runner } from '../internals/private-members.js';
 interface OpenTransaction {
   readonly connection: DriverConnection;
   /** The SQL of the first ROLLBACK TO that has timed out. It is cleared when the application repeats that statement with success. */
-  owed?: string;
+  pendingRollback?: string;
   isRepeated?: boolean;
 }
 
 /** For each runner whose COMMIT or ROLLBACK has timed out, the transaction that may still be open. */
-const unanswered = new WeakMap<Runner, OpenTransaction>();
+const timedOutEnds = new WeakMap<Runner, OpenTransaction>();
 
 /**
  * Watches the response to a statement that ends a transaction or undoes a savepoint, and records a timeout. The response is passed on.
  *
  * @param end - COMMIT, ROLLBACK, or the text of a ROLLBACK TO
  */
-export async function watchEnd(runner: Runner, end: string, answer: Promise<unknown>): Promise<unknown> {
+export async function watchEnd(runner: Runner, end: string, response: Promise<unknown>): Promise<unknown> {
   const isPartial = end !== 'COMMIT' && end !== 'ROLLBACK';
   try {
-    const result = await answer;
-    const open = unanswered.get(runner);
-    if (!isPartial) unanswered.delete(runner);
-    else if (open?.owed === end) unanswered.set(runner, { connection: open.connection, isRepeated: true });
+    const result = await response;
+    const open = timedOutEnds.get(runner);
+    if (!isPartial) timedOutEnds.delete(runner);
+    else if (open?.pendingRollback === end)
+      timedOutEnds.set(runner, { connection: open.connection, isRepeated: true });
     return result;
   } catch (error) {
     if (!isUnanswered(error)) throw error;
     const connection = PG.wrap(await runner.connect());
-    unanswered.set(runner, {
+    timedOutEnds.set(runner, {
       connection,
-      owed: unanswered.get(runner)?.owed ?? (isPartial ? end : undefined),
+      pendingRollback: timedOutEnds.get(runner)?.pendingRollback ?? (isPartial ? end : undefined),
     });
-    if (runner.isReleased) discardIfUnanswered(runner);
+    if (runner.isReleased) discardIfEndTimedOut(runner);
     // The library repeats the ROLLBACK without a timeout, so that the runner's later writes come after it.
     else if (end === 'ROLLBACK') connection.run(end).catch(() => undefined);
     throw error;
@@ -52,11 +53,14 @@ export async function watchEnd(runner: Runner, end: string, answer: Promise<unkn
  * newer TypeORM still counts the savepoint after its failed rollback, so the next commit is only the RELEASE of that savepoint. TypeORM
  * 0.3.20 doesn't count the savepoint, and sends a COMMIT.
  */
-export function discardIfRollbackOwed(runner: Runner, sql: string): void {
-  const owed = unanswered.get(runner)?.owed;
-  if (owed === undefined) return;
-  if (sql === 'COMMIT' || (sql !== owed && sql === owed.replace('ROLLBACK TO', 'RELEASE')))
-    discardIfUnanswered(runner);
+export function discardIfRollbackPending(runner: Runner, sql: string): void {
+  const pendingRollback = timedOutEnds.get(runner)?.pendingRollback;
+  if (pendingRollback === undefined) return;
+  if (
+    sql === 'COMMIT' ||
+    (sql !== pendingRollback && sql === pendingRollback.replace('ROLLBACK TO', 'RELEASE'))
+  )
+    discardIfEndTimedOut(runner);
 }
 
 /**
@@ -64,7 +68,7 @@ export function discardIfRollbackOwed(runner: Runner, sql: string): void {
  * prevent that, because the outer rollback sends the same SQL as a repeat of the nested one.
  */
 export function warnIfLeftOpen(runner: Runner): void {
-  if (unanswered.get(runner)?.isRepeated !== true) return;
+  if (timedOutEnds.get(runner)?.isRepeated !== true) return;
   new Logger('DistributedLock').warn(
     "A nested rollback has timed out by pg's query_timeout, and TypeORM never ended the transaction around it. All its writes are " +
       'rolled back, also later ones that seemed to succeed. Set statement_timeout with ALTER ROLE instead: see docs/edge-cases/pools.md.',
@@ -72,7 +76,7 @@ export function warnIfLeftOpen(runner: Runner): void {
 }
 
 /** Ends the runner's connection if its transaction may still be open. Called just before that connection goes back to the pool. */
-export function discardIfUnanswered(runner: Runner): void {
-  void unanswered.get(runner)?.connection.destroy();
-  unanswered.delete(runner);
+export function discardIfEndTimedOut(runner: Runner): void {
+  void timedOutEnds.get(runner)?.connection.destroy();
+  timedOutEnds.delete(runner);
 }

@@ -31,7 +31,7 @@ export class LockedWrites {
   constructor(private readonly family: SqlFamily) {}
 
   /** Whether {@link noteFunctions} may find more writes. */
-  get hasDoubts(): boolean {
+  get hasUnclassifiedReads(): boolean {
     return this.reads.size > 0;
   }
 

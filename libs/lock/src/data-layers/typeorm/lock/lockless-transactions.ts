@@ -7,7 +7,7 @@ import { levelAround } from '../../../transactions/state/transaction.js';
 import { findDataSource } from '../session/lock-database.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
-import { passLateWrappers, patchForJoining } from '../patches/patches.js';
+import { patchAroundLateWrappers, patchForJoining } from '../patches/patches.js';
 import { isDataSource, type Source } from '../internals/private-members.js';
 
 /**
@@ -57,7 +57,7 @@ export class LocklessTransactions extends LockTransactions {
   private get record(): DataSourceRecord {
     const record = patchForJoining(findDataSource(this.nest, this.name) as unknown as Source);
     record.createJoinedRunner ??= joinedRunnerFactory(record);
-    passLateWrappers(record.dataSource);
+    patchAroundLateWrappers(record.dataSource);
     return record;
   }
 }

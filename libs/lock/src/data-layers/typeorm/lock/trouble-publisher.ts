@@ -19,14 +19,16 @@ export class TroublePublisher implements LockNotices {
   /** @param evict - releases a holder of this process, and resolves to whether that holder still had its lock */
   constructor(
     private readonly database: () => LockDatabase,
-    private readonly takeAway: (token: number) => Promise<boolean>,
+    private readonly evict: (token: number) => Promise<boolean>,
   ) {
     this.table = new NoticeTable(() => {
       const found = database();
       const { sql, table } = found.dialect;
       const query: PurgedDatabase['query'] = async (statement) => {
         // The COMMIT is added because a pool of MariaDB may have `autocommit = 0`.
-        const results = await found.look(sql.id === 'mariadb' ? inOrder([statement, 'COMMIT']) : statement);
+        const results = await found.runOnSpareIfFull(
+          sql.id === 'mariadb' ? inOrder([statement, 'COMMIT']) : statement,
+        );
         return results.flatMap(({ rows }) => rows);
       };
       return { sql, table, query };
@@ -34,7 +36,7 @@ export class TroublePublisher implements LockNotices {
   }
 
   join(current: () => readonly Notice[]): void {
-    this.timer.start(() => this.beat(current));
+    this.timer.start(() => this.publish(current));
   }
 
   /**
@@ -68,9 +70,9 @@ export class TroublePublisher implements LockNotices {
    * Carries out the release requests of other processes, and publishes the current notices. The replies to the requests are written last,
    * so that a process that reads a reply also finds the notice of the lost lock.
    */
-  private async beat(current: () => readonly Notice[]): Promise<void> {
+  private async publish(current: () => readonly Notice[]): Promise<void> {
     const requests = await this.table.requests();
-    const wereHeld = await Promise.all(requests.map(({ token }) => this.takeAway(token)));
+    const wereHeld = await Promise.all(requests.map(({ token }) => this.evict(token)));
     const isOwn = [...this.drivers].every((driver) => driver === this.database().dataSource.driver);
     if (!this.timer.isStopped) await this.table.post(isOwn ? current() : []);
     for (const [place, request] of requests.entries()) await request.answer(wereHeld[place]);

@@ -13,9 +13,9 @@ import { isJoined, recordOf, type DataSourceRecord } from '../internals/data-sou
 import { sourceOf, type Manager, type ManagerMethod, type Runner } from '../internals/private-members.js';
 import { sourceInUse } from '../internals/proxies.js';
 import { applicationLinkOf } from '../joining/application-link.js';
-import { unlessIndependent } from '../joining/independent-transactions.js';
+import { rejectIndependentWrites } from '../joining/independent-transactions.js';
 import { managerContextsOf } from '../runners/manager-contexts.js';
-import { SAVE_ALONE, SAVE_BESIDE } from '../runners/runner-data.js';
+import { STANDALONE_SAVE, SAVE_BESIDE_TRANSACTION } from '../runners/runner-data.js';
 import { runnerLinkOf } from '../runners/runner-link.js';
 import { aroundCallback } from './runner-methods.js';
 import { savepointManager } from '../runners/savepoint-manager.js';
@@ -48,7 +48,7 @@ export function runTransaction(
   const { transaction, savepoint } = around;
   const runner = manager.queryRunner;
   if (runner === undefined)
-    return runNested(around, request[0], unlessIndependent(transaction, work), afresh, true);
+    return runNested(around, request[0], rejectIndependentWrites(transaction, work), afresh, true);
   const nest = (): Promise<unknown> => runNested(around, request[0], work, afresh, false);
   if (savepoint === undefined && isJoined(runner)) return nest();
   return runnerLinkOf(transaction).throughRunner(runner, savepoint ?? transaction.root, nest);
@@ -65,8 +65,8 @@ function hasOwnConnection({ queryRunner }: Manager): boolean {
 
 /** The transaction in which `manager.transaction()` becomes a savepoint. */
 function transactionAround(manager: Manager, record: DataSourceRecord): HandleTarget | undefined {
-  const carried = manager.queryRunner && handleRegistry.get(manager.queryRunner);
-  if (carried?.transaction.isOpen === true) return carried;
+  const handleTarget = manager.queryRunner && handleRegistry.get(manager.queryRunner);
+  if (handleTarget?.transaction.isOpen === true) return handleTarget;
   if (hasOwnConnection(manager)) return undefined;
   const frame = levelAround(record);
   return frame?.joinsAllQueries === true ? { transaction: frame.transaction } : undefined;
@@ -132,12 +132,12 @@ export function runSave(manager: Manager, save: (manager: Manager) => Promise<un
   const given = manager.queryRunner;
   if (isJoined(given)) return given.persist(() => save(manager));
   if (given !== undefined)
-    return given.isTransactionActive ? save(manager) : runInside(SAVE_ALONE, () => save(manager));
+    return given.isTransactionActive ? save(manager) : runInside(STANDALONE_SAVE, () => save(manager));
   const record = recordOfManager(manager);
   const frame = levelAround(record);
   if (record.createJoinedRunner === undefined || frame?.joinsAllQueries !== true) {
     const mayJoin = frame?.transaction.isUnderLock === true || hasKeptHolds();
-    return runInside(mayJoin ? SAVE_BESIDE : SAVE_ALONE, () => save(manager));
+    return runInside(mayJoin ? SAVE_BESIDE_TRANSACTION : STANDALONE_SAVE, () => save(manager));
   }
   const runner = record.dataSource.createQueryRunner();
   const joined = Object.create(manager, { queryRunner: { value: runner } }) as Manager;

@@ -76,10 +76,10 @@ import { staleSaveCheckOf, type UpdateEvent } from '../stale-saves/stale-save-ch
 import { keepingLocks } from './unawaited-writes.js';
 import {
   isDeclared,
-  missingOfRunners,
+  missingRunnerMembers,
   parametersOfQuery,
   prototypeOf,
-  runnersOf,
+  runnerPrototypeOf,
   sourceOf,
   withQueryText,
   type EntityMetadata,
@@ -170,7 +170,7 @@ const SELECT_BUILDER_PATCHES: Patches<SelectBuilder> = {
    */
   obtainQueryRunner(obtain, _request, builder) {
     const runner = obtain() as unknown as Runner;
-    if (runner !== builder.queryRunner && isJoined(runner)) runner.isOfSelect = true;
+    if (runner !== builder.queryRunner && isJoined(runner)) runner.isForSelectBuilder = true;
     return runner;
   },
 
@@ -182,8 +182,8 @@ const SELECT_BUILDER_PATCHES: Patches<SelectBuilder> = {
 };
 
 /** Marks the async context of entity hooks, such as `afterInsert`, with the runner of their event: see `joining/outside-writes.ts`. */
-const patchOfHooks: Patches<{ readonly queryRunner: Runner }>[string] = (tell, request: [], self) =>
-  asEntityHooks(self.queryRunner, () => tell(...request));
+const patchOfHooks: Patches<{ readonly queryRunner: Runner }>[string] = (broadcast, request: [], self) =>
+  asEntityHooks(self.queryRunner, () => broadcast(...request));
 
 const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   ...Object.fromEntries(ENTITY_EVENTS.map((name) => [name, patchOfHooks])),
@@ -191,22 +191,22 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   /**
    * Marks the hooks as above, and also rejects a `save()` that would undo another session's change: see `stale-saves/stale-save-check.ts`.
    */
-  broadcastBeforeUpdateEvent(tell, request: UpdateEvent, { queryRunner }) {
-    const told = asEntityHooks(queryRunner, () => tell(...request));
+  broadcastBeforeUpdateEvent(broadcast, request: UpdateEvent, { queryRunner }) {
+    const broadcasting = asEntityHooks(queryRunner, () => broadcast(...request));
     staleSaveCheckOf(queryRunner)?.checkUpdate(request);
-    return told;
+    return broadcasting;
   },
 
   /**
    * Passes loaded entities to the check for stale saves, before `@AfterLoad()` changes them. This also marks `afterTransactionCommit` and
    * `afterTransactionRollback` in the same way as entity hooks.
    */
-  broadcast(tell, request: [string, EntityMetadata, object[]], { queryRunner }) {
+  broadcast(broadcast, request: [string, EntityMetadata, object[]], { queryRunner }) {
     const [event, metadata, entities] = request;
     if (event === 'Load') staleSaveCheckOf(queryRunner)?.noteLoad(metadata, entities);
     return /^AfterTransaction(?:Commit|Rollback)$/.test(event)
-      ? asEntityHooks(queryRunner, () => tell(...request))
-      : tell(...request);
+      ? asEntityHooks(queryRunner, () => broadcast(...request))
+      : broadcast(...request);
   },
 };
 
@@ -289,7 +289,7 @@ function applyToSource(source: Source, name: 'createQueryRunner' | 'query', isLa
 }
 
 /** Patches `createQueryRunner` again, around the wrappers that were added after startup: see `runners/post-start-wrappers.ts`. */
-export function passLateWrappers(source: Source): void {
+export function patchAroundLateWrappers(source: Source): void {
   applyToSource(source, 'createQueryRunner', true);
 }
 
@@ -307,11 +307,11 @@ export function patchDataSource(source: Source): DataSourceRecord {
   for (const kind of ['insert', 'update', 'delete', 'softDelete'] as const)
     apply(prototypeOf(source.createQueryBuilder()[kind]()), WRITE_BUILDER_PATCHES);
   if (record.family === undefined) return record;
-  record.warnOfMissing('TypeORM', missingOfRunners(source), 'Nested transactions can fail.');
+  record.warnOfMissing('TypeORM', missingRunnerMembers(source), 'Nested transactions can fail.');
   apply(prototypeOf(source.createQueryBuilder()), SELECT_BUILDER_PATCHES);
   const { broadcaster } = source.driver.createQueryRunner('master') as Partial<Runner>;
   if (broadcaster !== undefined) apply(prototypeOf(broadcaster), BROADCASTER_PATCHES);
-  const runners = runnersOf(source);
+  const runners = runnerPrototypeOf(source);
   const plain = WATCHED_METHODS.filter((name) => isDeclared(runners, name));
   if (apply(runners, runnerPatches(runners)))
     for (const name of plain) plainMethods.add(unbound(runners, name));
@@ -328,7 +328,7 @@ export function patchForJoining(source: Source): DataSourceRecord {
   const record = patchDataSource(source);
   if (
     !patchedHere.has(prototypeOf(source.createEntityManager())) ||
-    (record.family && !patchedHere.has(runnersOf(source)))
+    (record.family && !patchedHere.has(runnerPrototypeOf(source)))
   )
     throw refusalOfPatches(
       'This process has loaded nestjs-distributed-lock twice, and the other copy has patched TypeORM. Import LockModule, ' +

@@ -12,9 +12,9 @@ import { isConnected, sourceOf, textOfQuery, type Runner } from '../internals/pr
 import { withoutProxy } from '../internals/proxies.js';
 import { ApplicationLink, applicationLinkOf } from '../joining/application-link.js';
 import { senderOf } from '../runners/query-forwarding.js';
-import { isSaveItself } from '../runners/runner-data.js';
+import { isSaveOwnCode } from '../runners/runner-data.js';
 import { buffered, runnerLinkOf } from '../runners/runner-link.js';
-import { discardIfUnanswered, warnIfLeftOpen } from '../joining/timed-out-ends.js';
+import { discardIfEndTimedOut, warnIfLeftOpen } from '../joining/timed-out-ends.js';
 import { sendUnjoined } from '../joining/unjoined-queries.js';
 
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
@@ -57,8 +57,8 @@ export function noteBegin(
     !isAroundCallback,
   );
   const { transaction } = link;
-  carry(runner, { transaction });
-  if (!isAroundCallback) enterManual(transaction, record, isConnected(runner) || isSaveItself());
+  registerTarget(runner, { transaction });
+  if (!isAroundCallback) enterManual(transaction, record, isConnected(runner) || isSaveOwnCode());
   return link;
 }
 
@@ -113,7 +113,7 @@ export function sendQuery(
   if (end === 'ROLLBACK') return route();
   if (end === undefined) {
     // This needn't be awaited, because a lock that the transaction begins to keep can't end before the transaction does.
-    void own?.keepUnseenLocks()?.catch(() => undefined);
+    void own?.keepLocksOfOutsideCalls()?.catch(() => undefined);
     return sendToGate(sent, route);
   }
   let isSent = false;
@@ -142,21 +142,21 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   const { isCommitted, isUnderLock, root } = link.transaction;
   // The runner's reference to its finished transaction is replaced. V8 keeps TypeORM's runners in memory for long, and keeping the
   // transaction with them costs 10 microseconds per transaction.
-  if (isCommitted && !isUnderLock && root.isForgotten) carry(runner, COMMITTED);
+  if (isCommitted && !isUnderLock && root.isForgotten) registerTarget(runner, COMMITTED);
   warnIfLeftOpen(runner);
-  const giveBack = (): Promise<void> => {
-    discardIfUnanswered(runner);
+  const returnToPool = (): Promise<void> => {
+    discardIfEndTimedOut(runner);
     return release();
   };
-  return link.released()?.then(giveBack) ?? giveBack();
+  return link.released()?.then(returnToPool) ?? returnToPool();
 }
 
 /** One shared target for the runners of all transactions that were committed without a lock. */
 const COMMITTED: HandleTarget = { transaction: new Transaction({ begunBy: 'application' }) };
 void COMMITTED.transaction.end(true);
 
-function carry(runner: Runner, carried: HandleTarget): void {
-  handleRegistry.set(runner, carried).set(runner.manager ?? runner, carried);
+function registerTarget(runner: Runner, handleTarget: HandleTarget): void {
+  handleRegistry.set(runner, handleTarget).set(runner.manager ?? runner, handleTarget);
   const plain = withoutProxy(runner);
-  if (plain !== runner) handleRegistry.set(plain, carried);
+  if (plain !== runner) handleRegistry.set(plain, handleTarget);
 }

@@ -1,8 +1,8 @@
 import { Random } from 'test/support/random';
-import { Admissions } from './admissions.js';
+import { AdmissionQueue } from './admissions.js';
 
 it('admits the oldest and the first call in turns, while others give up', () => {
-  const [random, admissions] = [new Random(7), new Admissions()];
+  const [random, admissions] = [new Random(7), new AdmissionQueue()];
   const waiting: { readonly admit: () => void; readonly arrivedAt: number }[] = [];
   const [admitted, expected]: number[][] = [[], []];
   for (let step = 0; step < 2_000 || waiting.length > 0; step += 1) {

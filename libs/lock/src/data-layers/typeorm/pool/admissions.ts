@@ -16,7 +16,7 @@ interface Waiter {
  * whole queue, the later ones would time out. So every second admission goes to the call that has waited longest for its lock. The other
  * admissions go to the head of the queue, so that a backlog of hot keys starves no other key.
  */
-export class Admissions {
+export class AdmissionQueue {
   private readonly waiters = new Map<Admit, Waiter>();
   /** Yields the head of the queue. The iterator is kept, because a new one would have to skip all deleted entries of the map. */
   private heads: Iterator<Waiter> | undefined;

@@ -17,14 +17,14 @@ import {
   isConnected,
   loginsOfClosingPool,
   pgPoolsOf,
-  releasePastWrappers,
+  releaseBypassingWrappers,
   sourceOf,
   type Runner,
   type Source,
 } from '../internals/private-members.js';
 import type { Permit } from './connection-gate.js';
 import { type ConnectionDatabase, PooledConnection } from './pooled-connection.js';
-import { PoolPlace } from './queue-position.js';
+import { PoolQueuePosition } from './queue-position.js';
 import { PoolReserve } from './pool-reserve.js';
 import type { WaitLimit } from '../internals/wait-limit.js';
 
@@ -46,8 +46,8 @@ export class HookFailure extends Error {
 
 /** What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its permit. */
 export interface Admission {
-  readonly place: PoolPlace;
-  readonly seat: Permit;
+  readonly position: PoolQueuePosition;
+  readonly permit: Permit;
 }
 
 /** Takes connections from the pool of one data source, and releases them. */
@@ -76,7 +76,7 @@ export class Checkouts {
    *
    * @throws {LockUnavailableError} no connection came in time. A connection that comes later goes back to the pool.
    */
-  async forQuestion(wait: WaitLimit, key?: string): Promise<PooledConnection> {
+  async forLibraryStatements(wait: WaitLimit, key?: string): Promise<PooledConnection> {
     const runner = this.record.createLibraryRunner();
     return await this.connect(runner, wait, key, (usable) => this.release(runner, usable));
   }
@@ -89,18 +89,19 @@ export class Checkouts {
    */
   async forCall(wait: WaitLimit, key: string, admission?: Admission): Promise<PooledConnection> {
     const { record, reserve } = this;
-    const { place: onArrival = PoolPlace.ofRunningCall(record.dataSource), seat } = admission ?? {};
-    const keepsPlace = onArrival !== undefined && (seat !== undefined || this.mayOvertake);
-    const place = keepsPlace ? onArrival : PoolPlace.last(record.dataSource);
+    const { position: onArrival = PoolQueuePosition.ofRunningCall(record.dataSource), permit } =
+      admission ?? {};
+    const keepsPosition = onArrival !== undefined && (permit !== undefined || this.mayOvertake);
+    const position = keepsPosition ? onArrival : PoolQueuePosition.last(record.dataSource);
     let isCounted = false;
     const admitNext = (): void => {
       if (isCounted) reserve.leave();
       isCounted = false;
-      seat?.leave();
+      permit?.leave();
     };
     let offered: Runner, runner: Runner;
     try {
-      if (!reserve.tryEnter()) await reserve.enter(wait, this.limitOfReserve(wait), onArrival?.arrivedAt);
+      if (!reserve.tryEnter()) await reserve.enter(wait, this.maxReserveWait(wait), onArrival?.arrivedAt);
       isCounted = true;
       offered = record.createOwnRunner();
       runner = isNewRunnerOf(record.dataSource, offered) ? offered : record.createLibraryRunner();
@@ -112,9 +113,9 @@ export class Checkouts {
     const context = new AsyncResource('DistributedLockConnection');
     const release = (usable: Promise<unknown> | undefined): Promise<void> =>
       context.runInAsyncScope(() => this.release(runner, usable, admitNext));
-    const connection = await this.connect(runner, wait, key, release, place);
-    connection.call = { context, seat, hasOtherRunners: runner !== offered };
-    seat?.noteConnection();
+    const connection = await this.connect(runner, wait, key, release, position);
+    connection.call = { context, permit, hasOtherRunners: runner !== offered };
+    permit?.markConnected();
     return connection;
   }
 
@@ -133,10 +134,10 @@ export class Checkouts {
    * How many milliseconds the running call may wait in the `PoolReserve`. The call may already hold a lock in another store, whose
    * `holdAtMost` keeps running during that wait. Work that a call with a connection has started doesn't wait at all.
    */
-  private limitOfReserve(wait: WaitLimit): number {
+  private maxReserveWait(wait: WaitLimit): number {
     if (startingCall(this.record.pool) !== undefined) return 0;
     const shares = callsAround().map(({ options }) => (options.holdAtMost ?? Infinity) * MAX_SHARE_OF_HOLD);
-    return Math.min(wait.leftToReach, ...shares);
+    return Math.min(wait.leftToReachDatabase, ...shares);
   }
 
   private async connect(
@@ -144,16 +145,16 @@ export class Checkouts {
     wait: WaitLimit,
     key: string | undefined,
     release: (usable: Promise<unknown> | undefined) => Promise<void>,
-    place?: PoolPlace,
+    position?: PoolQueuePosition,
   ): Promise<PooledConnection> {
     const { database } = this;
-    guardCheckouts(this.record.dataSource);
+    ignoreCheckoutErrors(this.record.dataSource);
     this.used.set(runner, undefined);
     this.poolWatch ??= this.watchPool();
     let connecting: Promise<unknown> | undefined;
     try {
-      connecting = Promise.resolve(place?.take(() => runner.connect()) ?? runner.connect());
-      const connected = await wait.until(connecting, wait.leftToReach);
+      connecting = Promise.resolve(position?.take(() => runner.connect()) ?? runner.connect());
+      const connected = await wait.until(connecting, wait.leftToReachDatabase);
       const connection = new PooledConnection(database, runner as unknown as QueryRunner, connected, release);
       this.used.set(runner, connection);
       return connection;
@@ -192,7 +193,7 @@ export class Checkouts {
     } catch {
       // The application's wrapper of `release()` has thrown. The connection may still have its tenant, so it is ended. The pool must still
       // be told, or it would lose that connection for good.
-      await releasePastWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
+      await releaseBypassingWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
     }
     this.used.delete(runner);
     admitNext?.();
@@ -243,7 +244,7 @@ function isNewRunnerOf(source: Source, runner: Runner): boolean {
  * bring both the login and the end of the connection. No listener exists at that moment, so Node would end the process.
  * `mysql2` itself listens for the first error of a pooled connection.
  */
-function guardCheckouts(source: Source): void {
+function ignoreCheckoutErrors(source: Source): void {
   for (const pool of pgPoolsOf(source)) {
     if (!pool.listeners('connect').includes(ignoreErrors)) pool.on('connect', ignoreErrors);
   }

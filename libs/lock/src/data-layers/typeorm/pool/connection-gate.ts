@@ -1,8 +1,8 @@
 /** The queues in which calls of `typeormLock()` wait inside this process, so that waiting calls don't use up the connection pool. */
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
 import { Latch } from '../../../utils/promises.js';
-import { Admissions } from './admissions.js';
-import { ExplainedLimit, AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
+import { AdmissionQueue } from './admissions.js';
+import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
 /**
  * How far the first call in a lock's queue has come:
@@ -24,7 +24,7 @@ class LockQueue extends FifoMutex {
 /** The right to use one of the `maxConnections`. */
 export interface Permit {
   /** The pool has given the call a connection. */
-  noteConnection(): void;
+  markConnected(): void;
   /** Returns the permit, which admits the next call. Does nothing the second time. */
   leave(): void;
 }
@@ -39,7 +39,7 @@ export interface Permit {
  */
 export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
-  private readonly seatWaiters = new Admissions();
+  private readonly permitWaiters = new AdmissionQueue();
   private used = 0;
   /** How many of the calls with a permit have got their connection from the pool. */
   private connected = 0;
@@ -58,8 +58,8 @@ export class ConnectionGate {
   }
 
   /** Whether the first call of a queue has no connection, while calls wait for one of the `maxConnections`. */
-  lacksSeat(name: string): boolean {
-    return this.seatWaiters.size > 0 && this.isConnecting(name);
+  lacksPermit(name: string): boolean {
+    return this.permitWaiters.size > 0 && this.isConnecting(name);
   }
 
   isConnecting(name: string): boolean {
@@ -122,11 +122,11 @@ export class ConnectionGate {
    *
    * @throws {ResponseTimeout} no connection came in time.
    */
-  async outwait(name: string, wait: WaitLimit): Promise<Stage | undefined> {
+  async waitUntilFirstConnects(name: string, wait: WaitLimit): Promise<Stage | undefined> {
     for (;;) {
       const queue = this.queueOf(name);
       if (queue.tryEnter()) {
-        wait.reachAnew();
+        wait.restartConnectTimeout();
         return undefined;
       }
       if (queue.stage !== 'connecting') return queue.stage;
@@ -143,11 +143,11 @@ export class ConnectionGate {
   }
 
   /** Counts a nested call while it waits for a lock on the connection of its outer call. {@link adviceOnNesting} uses the count. */
-  async whileNested<T>(transaction: object, asking: Promise<T>): Promise<T> {
+  async whileNested<T>(transaction: object, acquiring: Promise<T>): Promise<T> {
     const { nesting } = this;
     nesting.set(transaction, (nesting.get(transaction) ?? 0) + 1);
     try {
-      return await asking;
+      return await acquiring;
     } finally {
       const rest = (nesting.get(transaction) ?? 0) - 1;
       if (rest > 0) nesting.set(transaction, rest);
@@ -181,25 +181,25 @@ export class ConnectionGate {
    * @param arrivedAt - when the call began to wait for its lock
    * @throws {ResponseTimeout} no permit came in time.
    */
-  async takeSeat(wait: WaitLimit, isOfEndHook: boolean, arrivedAt: number): Promise<Permit> {
+  async acquirePermit(wait: WaitLimit, isOfEndHook: boolean, arrivedAt: number): Promise<Permit> {
     wait.throwIfAborted();
-    if ((this.seatWaiters.size === 0 && this.used < this.limit()) || isOfEndHook) {
+    if ((this.permitWaiters.size === 0 && this.used < this.limit()) || isOfEndHook) {
       this.used += 1;
-      return this.newSeat();
+      return this.newPermit();
     }
     let admit: () => void = () => undefined;
     try {
       await this.untilConnected(
-        new Promise<void>((resolve) => this.seatWaiters.add((admit = resolve), arrivedAt)),
+        new Promise<void>((resolve) => this.permitWaiters.add((admit = resolve), arrivedAt)),
         wait,
       );
     } catch (error) {
       // If the call is no longer in the queue, it was admitted at the last moment, and goes on.
-      if (this.seatWaiters.delete(admit)) throw error;
+      if (this.permitWaiters.delete(admit)) throw error;
     }
-    wait.reachAnew();
-    if (wait.waitTime > 0) wait.allowLateAnswer();
-    return this.newSeat();
+    wait.restartConnectTimeout();
+    if (wait.waitTime > 0) wait.allowLateResponse();
+    return this.newPermit();
   }
 
   /**
@@ -210,19 +210,19 @@ export class ConnectionGate {
     const isWithin = (limit: number): Promise<boolean> =>
       wait.until(connected, limit).then(
         () => true,
-        (error: unknown) => (error instanceof AnswerTimeout ? false : Promise.reject(error as Error)),
+        (error: unknown) => (error instanceof ResponseTimeout ? false : Promise.reject(error as Error)),
       );
-    if (await isWithin(wait.leftToReach)) return;
+    if (await isWithin(wait.leftToReachDatabase)) return;
     if (this.connected === 0) {
-      throw new AnswerTimeout(
+      throw new ResponseTimeout(
         'the pool gave no connection in time. Check that the server runs, and the size of the pool',
       );
     }
     if (wait.waitTime === 0 && (await isWithin(Math.max(0, this.connectionWaitTime - wait.waited)))) return;
     const usedUp = `other locks used all ${this.limit()} connections for locks for ${Math.round(wait.waited)} ms`;
     const { adviceOnNesting } = this;
-    if (adviceOnNesting !== undefined) throw new ExplainedLimit(`${usedUp}. ${adviceOnNesting}`);
-    throw new AnswerTimeout(
+    if (adviceOnNesting !== undefined) throw new ExplainedTimeout(`${usedUp}. ${adviceOnNesting}`);
+    throw new ResponseTimeout(
       `${usedUp}. Lock for a shorter time, raise maxConnections of typeormLock() and the pool, or use sqlLock(), whose holders keep ` +
         'no connection',
     );
@@ -232,10 +232,10 @@ export class ConnectionGate {
     return this.queues.getOrInsertComputed(name, () => new LockQueue());
   }
 
-  private newSeat(): Permit {
+  private newPermit(): Permit {
     let state: 'connecting' | 'connected' | 'left' = 'connecting';
     return {
-      noteConnection: () => {
+      markConnected: () => {
         state = 'connected';
         this.connected += 1;
       },
@@ -248,7 +248,7 @@ export class ConnectionGate {
   }
 
   private admitNext(): void {
-    if (this.seatWaiters.size > 0 && this.used <= this.limit()) this.seatWaiters.admitNext();
+    if (this.permitWaiters.size > 0 && this.used <= this.limit()) this.permitWaiters.admitNext();
     else this.used -= 1;
   }
 }

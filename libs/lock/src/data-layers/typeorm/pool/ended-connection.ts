@@ -26,7 +26,7 @@ export class EndedConnection {
     // may not have reset it yet.
     call.giveUp = () => {
       if (this.loans > 0) return;
-      source.warnOnce(GIVEN_UP);
+      source.warnOnce(CONNECTION_GIVEN_UP_WARNING);
       connection.destroy('an end hook needed its place in the pool');
     };
   }
@@ -63,10 +63,10 @@ export class EndedConnection {
     if (this.loans > 0) return undefined;
     this.onRelease();
     if (this.isUnclean) this.connection.destroy('its session was not reset');
-    return this.connection.giveBack();
+    return this.connection.returnToPool();
   }
 }
 
-const GIVEN_UP =
+const CONNECTION_GIVEN_UP_WARNING =
   "A subscriber needed a second connection after a locked call's transaction, and the pool was full. Its own connection was closed, so " +
   "its later queries lack that session's settings, such as a tenant. Send its queries through event.manager, or enlarge the pool.";

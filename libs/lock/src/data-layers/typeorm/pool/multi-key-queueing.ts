@@ -1,7 +1,7 @@
 import type { ConnectionGate } from './connection-gate.js';
 
 /** How long a call with a connection keeps its turns for keys that it has not requested yet. Short, because those keys may be free. */
-const KEEP_MS = 100;
+const MAX_UNUSED_TURN_MS = 100;
 
 /**
  * Makes a call with several keys wait in the in-process queues of its later keys, too, before it takes a connection. Otherwise, 20 calls
@@ -18,7 +18,7 @@ const KEEP_MS = 100;
  * The turns can't cause a deadlock. Calls take them in the order of the locks' names, and hold nothing in the database while they do so.
  * And a call that has to wait in the database gives up its later turns, because the holder of its key may need one of them.
  */
-export class LaterTurns {
+export class LaterKeyTurns {
   private readonly names = new Set<string>();
   private timer: NodeJS.Timeout | undefined;
 
@@ -52,15 +52,15 @@ export class LaterTurns {
     for (const name of names) gate.advance(name, 'connecting');
   }
 
-  noteConnection(): void {
-    this.timer ??= setTimeout(() => this.end(), KEEP_MS).unref();
+  markConnected(): void {
+    this.timer ??= setTimeout(() => this.end(), MAX_UNUSED_TURN_MS).unref();
   }
 
-  /** Runs `ask`, which requests a lock from the database. If the call has the turn for that lock, the turn ends with the response. */
-  use<T>(name: string, ask: () => Promise<T>): Promise<T> {
-    if (!this.names.delete(name)) return ask();
+  /** Runs `request`, which requests a lock from the database. If the call has the turn for that lock, the turn ends with the response. */
+  use<T>(name: string, request: () => Promise<T>): Promise<T> {
+    if (!this.names.delete(name)) return request();
     this.gate.advance(name, 'asking');
-    return ask().finally(() => this.gate.leave(name));
+    return request().finally(() => this.gate.leave(name));
   }
 
   end(): void {

@@ -1,5 +1,5 @@
-import { Admissions } from './admissions.js';
-import { AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
+import { AdmissionQueue } from './admissions.js';
+import { ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
 /**
  * Makes the transactional calls of one pool leave its last connection free. A call may await work outside its transaction, as in `await
@@ -17,7 +17,7 @@ import { AnswerTimeout, type WaitLimit } from '../internals/wait-limit.js';
  * because with `redisLock()` or `sqlLock()` it already holds its lock.
  */
 export class PoolReserve {
-  private readonly waiters = new Admissions();
+  private readonly waiters = new AdmissionQueue();
   private calls = 0;
   /** When a call last ended, by `performance.now()`. */
   private leftAt = -Infinity;
@@ -40,14 +40,14 @@ export class PoolReserve {
    */
   async enter(wait: WaitLimit, limit: number, arrivedAt = performance.now()): Promise<void> {
     const since = performance.now();
-    const standstill = Math.min(MAX_STANDSTILL_MS, wait.leftToReach / 3);
+    const standstill = Math.min(MAX_STANDSTILL_MS, wait.leftToReachDatabase / 3);
     const left = (): number =>
       Math.min(since + limit, Math.max(since, this.leftAt) + standstill) - performance.now();
     let admit: () => void = () => undefined;
     const admitted = new Promise<void>((resolve) => this.waiters.add((admit = resolve), arrivedAt));
     while (this.waiters.has(admit) && left() > 0) {
       await wait.until(admitted, left()).catch((error: unknown) => {
-        if (error instanceof AnswerTimeout) return;
+        if (error instanceof ResponseTimeout) return;
         if (!this.waiters.delete(admit)) this.leave();
         throw error;
       });

@@ -27,13 +27,13 @@ import type { Script, StatementResult, Statements } from '../../../sql/script.js
 import type { Permit } from './connection-gate.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import type { Driver, DriverConnection, Interceptor } from '../drivers/driver.js';
-import { AnswerTimeout, WaitLimit, within } from '../internals/wait-limit.js';
+import { ResponseTimeout, WaitLimit, within } from '../internals/wait-limit.js';
 
 /** The extra state of a connection that was taken for a call's transaction. */
 export interface CallCheckout {
   /** The caller's async context. If a timer or a socket event ends the transaction, the application's hooks still run in this context. */
   readonly context: AsyncResource;
-  readonly seat: Permit | undefined;
+  readonly permit: Permit | undefined;
   /** Whether the application's wrapper of `createQueryRunner()` has returned a runner that the call could not use, such as a test's. */
   readonly hasOtherRunners: boolean;
 }
@@ -44,7 +44,11 @@ export interface ConnectionDatabase {
   readonly dialect: Dialect;
   readonly driver: Driver;
   unavailable(reason: string, key?: string, cause?: unknown): Error;
-  ask(statements: Statements, limit: number, poolLimit?: number): Promise<readonly StatementResult[]>;
+  runOnPoolOrSpare(
+    statements: Statements,
+    limit: number,
+    poolLimit?: number,
+  ): Promise<readonly StatementResult[]>;
   cancelAbandoned(tag: string): void;
 }
 
@@ -64,7 +68,7 @@ export class PooledConnection {
   /** The latest attempt to cancel a wait. */
   private cancelling: Promise<unknown> | undefined;
   /** When the server last responded to a statement of a script, by `performance.now()`. During a `runAside`, this is in the future. */
-  private answeredAt = -Infinity;
+  private respondedAt = -Infinity;
   private readonly listener = (error?: unknown): void => {
     this.destroy(error instanceof Error ? error.message : 'the server ended the connection');
   };
@@ -105,8 +109,8 @@ export class PooledConnection {
     }
   }
 
-  hasNoTransaction(answer: unknown): boolean {
-    return this.driver.hasNoTransaction(answer);
+  hasNoTransaction(response: unknown): boolean {
+    return this.driver.hasNoTransaction(response);
   }
 
   /**
@@ -124,23 +128,23 @@ export class PooledConnection {
   ): Promise<readonly StatementResult[]> {
     if (this.endReason !== undefined) throw new Error(this.endReason);
     wait.throwIfAborted();
-    const answer = typeof statements === 'string' ? this.send(statements) : this.play(statements);
-    const until = (duration: number): typeof answer =>
+    const response = typeof statements === 'string' ? this.send(statements) : this.play(statements);
+    const until = (duration: number): typeof response =>
       typeof statements === 'string'
-        ? wait.until(answer, duration)
-        : this.untilPlayed(answer, duration, wait);
+        ? wait.until(response, duration)
+        : this.waitForScript(response, duration, wait);
     try {
       if (rowLimit === undefined) return await until(limit);
       try {
-        return await wait.until(answer, rowLimit);
+        return await wait.until(response, rowLimit);
       } catch (error) {
-        if (!(error instanceof AnswerTimeout)) throw error;
+        if (!(error instanceof ResponseTimeout)) throw error;
         return await this.endRowWait(until(limit - rowLimit), limit);
       }
     } catch (error) {
-      const isCancelled = wait.reason !== undefined && (await this.cancel(answer));
+      const isCancelled = wait.reason !== undefined && (await this.cancel(response));
       if (!isCancelled && !this.database.dialect.isRefusal(error)) this.destroy(errorText(error));
-      const hasGivenUp = error instanceof AnswerTimeout || error === wait.reason;
+      const hasGivenUp = error instanceof ResponseTimeout || error === wait.reason;
       if (hasGivenUp && this.endReason !== undefined) this.database.cancelAbandoned(this.tag);
       throw error;
     }
@@ -150,30 +154,30 @@ export class PooledConnection {
    * Cancels a wait for a row that has lasted too long, so that the server replies "busy". The cancellation doesn't extend the timeout for a
    * server that is silent.
    */
-  private async endRowWait<T>(answer: Promise<T>, limit: number): Promise<T> {
+  private async endRowWait<T>(response: Promise<T>, limit: number): Promise<T> {
     const cancel = this.database.dialect.oversight.cancelRowWait?.(this.tag);
-    const cancelled = this.cancel(answer, ASIDE_POOL_LIMIT_MS, cancel);
-    await answer.catch((error: unknown) => {
-      if (error instanceof AnswerTimeout)
-        throw new AnswerTimeout(
+    const cancelled = this.cancel(response, SECOND_CONNECTION_POOL_WAIT_MS, cancel);
+    await response.catch((error: unknown) => {
+      if (error instanceof ResponseTimeout)
+        throw new ResponseTimeout(
           `no answer within ${Math.round(limit)} ms: it is silent, or other transactions keep locking the row`,
         );
     });
     // The cancellation is awaited, because one that is still on its way would cancel the next statement.
     await cancelled;
-    return answer;
+    return response;
   }
 
   /**
    * Waits for a script, which sends several statements one after another. The wait goes beyond `limit` as long as the server keeps
    * responding, because a pause of this process delays the rest of a script through no fault of the server.
    */
-  private untilPlayed<T>(script: Promise<T>, limit: number, wait: WaitLimit): Promise<T> {
-    const patience = Math.min(limit, wait.connectTimeout);
+  private waitForScript<T>(script: Promise<T>, limit: number, wait: WaitLimit): Promise<T> {
+    const silenceTimeout = Math.min(limit, wait.connectTimeout);
     const waitFor = (duration: number): Promise<T> =>
       wait.until(script, duration).catch((error: unknown) => {
-        const left = this.answeredAt + patience - performance.now();
-        if (error instanceof AnswerTimeout && left > 0) return waitFor(left);
+        const left = this.respondedAt + silenceTimeout - performance.now();
+        if (error instanceof ResponseTimeout && left > 0) return waitFor(left);
         throw error;
       });
     return waitFor(limit);
@@ -189,21 +193,21 @@ export class PooledConnection {
       tag: this.tag,
       runAside: (statements) => {
         // While the script uses another connection, this connection has no statement. So that time must not count as its silence.
-        this.answeredAt = performance.now() + ASIDE_LIMIT_MS;
+        this.respondedAt = performance.now() + SECOND_CONNECTION_TIMEOUT_MS;
         return this.database
-          .ask(statements, ASIDE_LIMIT_MS, ASIDE_POOL_LIMIT_MS)
-          .finally(() => (this.answeredAt = performance.now()));
+          .runOnPoolOrSpare(statements, SECOND_CONNECTION_TIMEOUT_MS, SECOND_CONNECTION_POOL_WAIT_MS)
+          .finally(() => (this.respondedAt = performance.now()));
       },
       run: async (statement, cancelAfter = Infinity) => {
-        const answer = this.send(statement);
+        const response = this.send(statement);
         const timer =
           cancelAfter > LONGEST_TIMER
             ? undefined
-            : setTimeout(() => void this.cancel(answer, ASIDE_POOL_LIMIT_MS), cancelAfter);
+            : setTimeout(() => void this.cancel(response, SECOND_CONNECTION_POOL_WAIT_MS), cancelAfter);
         try {
-          return await answer;
+          return await response;
         } finally {
-          this.answeredAt = performance.now();
+          this.respondedAt = performance.now();
           clearTimeout(timer);
           // The cancellation is awaited, because one that is still on its way would cancel the next statement.
           await this.cancelling;
@@ -221,30 +225,32 @@ export class PooledConnection {
    * @param poolLimit - milliseconds to wait for a connection of the pool, before the spare one is opened
    */
   async cancel(
-    answer: Promise<unknown>,
+    response: Promise<unknown>,
     poolLimit?: number,
     statements: Statements = this.database.dialect.oversight.cancelWait(this.tag),
   ): Promise<boolean> {
     const { database } = this;
     const wait = new WaitLimit(0, CANCEL_LIMIT_MS);
-    let isAnswered = false;
-    const settle = (): void => void (isAnswered = true);
-    const settled = answer.then(settle, settle);
-    while (!isAnswered && wait.leftToReach > 0) {
-      const asked = database.ask(statements, wait.leftToReach, poolLimit);
-      await (this.cancelling = Promise.allSettled([this.cancelling, asked]).then(() => undefined));
+    let hasResponse = false;
+    const settle = (): void => void (hasResponse = true);
+    const settled = response.then(settle, settle);
+    while (!hasResponse && wait.leftToReachDatabase > 0) {
+      const cancellation = database.runOnPoolOrSpare(statements, wait.leftToReachDatabase, poolLimit);
+      await (this.cancelling = Promise.allSettled([this.cancelling, cancellation]).then(() => undefined));
       await within(settled, POLL_INTERVAL_MS).catch(() => undefined);
     }
-    return isAnswered;
+    return hasResponse;
   }
 
   /** Commits, and resolves to the server's response to the COMMIT. */
   async commit(limit: number): Promise<StatementResult> {
     const { dialect } = this.database;
     try {
-      const answer = (await this.run(dialect.commit, limit)).find((result) => dialect.answersCommit(result));
-      if (answer === undefined) throw new Error('the driver gave no result for it');
-      return answer;
+      const response = (await this.run(dialect.commit, limit)).find((result) =>
+        dialect.answersCommit(result),
+      );
+      if (response === undefined) throw new Error('the driver gave no result for it');
+      return response;
     } catch (error) {
       // An interrupted COMMIT may leave the transaction open. The next BEGIN on this connection would then commit it.
       await this.rollback();
@@ -255,7 +261,7 @@ export class PooledConnection {
   /** Rolls back what was begun on the connection, and returns it to the pool. */
   async undo(): Promise<void> {
     await this.rollback();
-    await this.giveBack();
+    await this.returnToPool();
   }
 
   /** Rolls back. If the server doesn't confirm the rollback, this ends the connection, which also rolls back, and returns the error. */
@@ -269,7 +275,7 @@ export class PooledConnection {
     }
   }
 
-  giveBack(): Promise<void> {
+  returnToPool(): Promise<void> {
     this.onEnd = undefined;
     return this.release();
   }
@@ -296,12 +302,12 @@ export const CANCEL_LIMIT_MS = 1_000;
 export const ROLLBACK_LIMIT_MS = 5_000;
 
 /** The timeout for the statements that a script runs on a second connection. `createRowAside` gives MySQL the same timeout. */
-const ASIDE_LIMIT_MS = 5_000;
+const SECOND_CONNECTION_TIMEOUT_MS = 5_000;
 
 /**
  * How long such statements wait for the pool before they use the spare connection. Short, because the pool may be full of transactions that
  * wait for this very holder.
  */
-const ASIDE_POOL_LIMIT_MS = 2;
+const SECOND_CONNECTION_POOL_WAIT_MS = 2;
 
 export const POLL_INTERVAL_MS = 20;

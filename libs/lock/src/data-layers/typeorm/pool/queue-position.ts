@@ -3,10 +3,10 @@ import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/poo
 import type { Source } from '../internals/private-members.js';
 
 /** The pool requests that locked calls have made, whether or not they were moved. A later call never moves ahead of one of these. */
-const placed = new WeakSet<object>();
+const callRequests = new WeakSet<object>();
 
 /** The pool requests directly before which a call has already been inserted. */
-const passed = new WeakSet<object>();
+const overtaken = new WeakSet<object>();
 
 /**
  * The position that a call would have in the pool's queue if it had requested a connection on arrival, as a plain transaction does. A
@@ -16,11 +16,11 @@ const passed = new WeakSet<object>();
  * ahead only of requests that came after it, so other queries don't starve. No pool has a public API for this. If the pool's private queue
  * can't be found, the call just waits longer.
  */
-export class PoolPlace {
+export class PoolQueuePosition {
   readonly arrivedAt = performance.now();
   /** The request that was last in the pool's queue when the call arrived. */
   private predecessor: object | undefined;
-  private isNoted = false;
+  private isRecorded = false;
 
   /** @param alternates - whether calls must alternate with other requests, so that at most one call is inserted before each request */
   private constructor(
@@ -29,8 +29,8 @@ export class PoolPlace {
   ) {}
 
   /** The position at the current end of the queue. */
-  static last(source: Source): PoolPlace {
-    return new PoolPlace(source, false).note();
+  static last(source: Source): PoolQueuePosition {
+    return new PoolQueuePosition(source, false).record();
   }
 
   /**
@@ -38,22 +38,24 @@ export class PoolPlace {
    * they alternate with other requests. The position is recorded after all pending microtasks, because an earlier un-awaited `update()`
    * needs those to reach the pool.
    */
-  static beforeOtherStore(source: Source): PoolPlace {
-    const place = new PoolPlace(source, true);
+  static beforeOtherStore(source: Source): PoolQueuePosition {
+    const position = new PoolQueuePosition(source, true);
     // `process.nextTick` alone could run before the pending microtasks.
-    queueMicrotask(() => process.nextTick(() => place.note()));
-    return place;
+    queueMicrotask(() => process.nextTick(() => position.record()));
+    return position;
   }
 
   /** The position that the running call has got from {@link beforeOtherStore}. */
-  static ofRunningCall(source: Source): PoolPlace | undefined {
-    const place = callsAround().at(0)?.placeInPool;
-    return place instanceof PoolPlace && place.source === source && place.isNoted ? place : undefined;
+  static ofRunningCall(source: Source): PoolQueuePosition | undefined {
+    const position = callsAround().at(0)?.placeInPool;
+    return position instanceof PoolQueuePosition && position.source === source && position.isRecorded
+      ? position
+      : undefined;
   }
 
-  private note(): this {
+  private record(): this {
     this.predecessor = lastOf(poolQueueOf(this.source));
-    this.isNoted = true;
+    this.isRecorded = true;
     return this;
   }
 
@@ -64,19 +66,19 @@ export class PoolPlace {
     const connecting = connect();
     if (queue?.length !== others + 1) return connecting;
     const own = queue.pop() as object;
-    placed.add(own);
+    callRequests.add(own);
     // If no request has come since the call's arrival, the end is the right position, and a long queue need not be rebuilt.
     if (hasIdleConnection(this.source) || lastOf(queue) === this.predecessor) {
       queue.push(own);
       return connecting;
     }
     const requests = Array.from({ length: others }, () => queue.pop() as object).reverse();
-    let place = requests.findIndex((request) => request === this.predecessor) + 1;
+    let position = requests.findIndex((request) => request === this.predecessor) + 1;
     const staysAhead = (request: object): boolean =>
-      placed.has(request) || (this.alternates && passed.has(request));
-    while (place < others && staysAhead(requests[place])) place += 1;
-    if (place < others) passed.add(requests[place]);
-    for (const request of requests.toSpliced(place, 0, own)) queue.push(request);
+      callRequests.has(request) || (this.alternates && overtaken.has(request));
+    while (position < others && staysAhead(requests[position])) position += 1;
+    if (position < others) overtaken.add(requests[position]);
+    for (const request of requests.toSpliced(position, 0, own)) queue.push(request);
     return connecting;
   }
 }

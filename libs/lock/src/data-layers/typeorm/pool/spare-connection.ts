@@ -24,11 +24,11 @@ export class SpareConnection {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);
     const session: ScriptSession = { run, runAside: (more) => play(more, session) };
-    const answer = this.last.then(() => play(statements, session));
-    this.last = answer.catch(() => undefined);
+    const response = this.last.then(() => play(statements, session));
+    this.last = response.catch(() => undefined);
     this.users += 1;
     try {
-      return await within(answer, limit);
+      return await within(response, limit);
     } catch (error) {
       void this.driver.wrap(opened.client).destroy();
       if (this.opened === opened) [this.opened, this.last] = [undefined, Promise.resolve()];

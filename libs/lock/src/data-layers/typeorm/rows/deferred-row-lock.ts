@@ -18,7 +18,7 @@ import type { MappedRow } from './mapped-rows.js';
  * schema of the row's table, or the rows that are visible there. So the row is locked by a query that passes those hooks, as the method's
  * own queries do.
  */
-export class LateRow {
+export class DeferredRowLock {
   /** Set once the row is found and locked. */
   held: HeldRow | undefined;
 
@@ -59,12 +59,12 @@ export class LateRow {
    *
    * @param unreserve - the statement that cancels the `holdAtLeast` which `join` has written. It is sent if the row is not locked.
    */
-  lockAfter(join: Statements, wish: () => LockParams, unreserve: string | undefined): Script {
+  lockAfter(join: Statements, params: () => LockParams, unreserve: string | undefined): Script {
     return async (connection) => {
       const results = await play(join, connection);
       try {
         if (this.session.database.dialect.grantOf(results, 0).token > 0)
-          await this.lock(wish(), true)(connection);
+          await this.lock(params(), true)(connection);
       } finally {
         if (this.held === undefined && unreserve !== undefined)
           await connection.run(unreserve).catch(() => undefined);

@@ -15,12 +15,12 @@ import { managerContextsOf } from './manager-contexts.js';
  * the database never responded to the commit. The event names the method's runner, which is inactive by then, and comes before the call's
  * own event.
  */
-export function keepCommitContext(record: DataSourceRecord): Placement {
+export function captureCommitContext(record: DataSourceRecord): Placement {
   const context = new AsyncResource('DistributedLockCommit');
   const managers = (): readonly unknown[] => managerContextsOf(record).map((each) => each.manager());
-  return (tell) => {
+  return (broadcast) => {
     const [frame, atEnd] = [currentFrame(), managers()];
-    const asEndHook = keepingStarters(() => runAt(frame, tell));
+    const asEndHook = keepingStarters(() => runAt(frame, broadcast));
     return context.runInAsyncScope(() =>
       managers().every((manager, index) => manager === atEnd[index]) ? asEndHook() : outsideLocks(asEndHook),
     );

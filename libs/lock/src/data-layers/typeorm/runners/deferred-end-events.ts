@@ -9,14 +9,14 @@ export function isEndEvent(event: SubscriberEvent): event is EndEvent {
 }
 
 /** Broadcasts an end event to the subscribers, on one runner. */
-export type TellEnd = (event: EndEvent) => Promise<void>;
+export type BroadcastEnd = (event: EndEvent) => Promise<void>;
 
 export interface RunnerCommit {
   readonly level: Level;
-  readonly tell: TellEnd;
+  readonly broadcast: BroadcastEnd;
 }
 
-interface PendingEnd extends RunnerCommit {
+interface DeferredEnd extends RunnerCommit {
   /**
    * TypeORM's `transactionDepth` of the application's runner around this commit. A nested `startTransaction()` on that runner creates no
    * `Level`, so only the depth shows which of its rollbacks undoes this commit.
@@ -30,8 +30,8 @@ interface PendingEnd extends RunnerCommit {
  * subscriber that publishes events after a commit must not do so yet. So subscribers get the event when the real transaction has ended: a
  * commit event if the rows were stored, and otherwise a rollback event.
  */
-export class PendingEnds {
-  private readonly ends: PendingEnd[] = [];
+export class DeferredEndEvents {
+  private readonly ends: DeferredEnd[] = [];
 
   /**
    * @param isOwnFirst - whether the real transaction's end is broadcast first, because subscribers have collected older events on its
@@ -61,16 +61,16 @@ export class PendingEnds {
    *
    * @param broadcastOwn - broadcasts the end of the real transaction
    */
-  async tell(tellOwn?: () => Promise<void>): Promise<void> {
+  async broadcast(broadcastOwn?: () => Promise<void>): Promise<void> {
     const errors: unknown[] = [];
-    const note = (error: unknown): void => void errors.push(error);
+    const collectError = (error: unknown): void => void errors.push(error);
     const isOwnFirst = this.isOwnFirst();
-    if (isOwnFirst) await tellOwn?.().catch(note);
-    for (const { isUndone, level, tell } of this.ends.splice(0))
-      await tell(isUndone || level.isUndone ? 'AfterTransactionRollback' : 'AfterTransactionCommit').catch(
-        note,
-      );
-    if (!isOwnFirst) await tellOwn?.().catch(note);
+    if (isOwnFirst) await broadcastOwn?.().catch(collectError);
+    for (const { isUndone, level, broadcast } of this.ends.splice(0))
+      await broadcast(
+        isUndone || level.isUndone ? 'AfterTransactionRollback' : 'AfterTransactionCommit',
+      ).catch(collectError);
+    if (!isOwnFirst) await broadcastOwn?.().catch(collectError);
     if (errors.length > 0) throw errors[0];
   }
 }

@@ -12,19 +12,28 @@ import type { JoinedRunner } from '../internals/data-source-record.js';
 import { textOfQuery, type Runner } from '../internals/private-members.js';
 import type { RunnerLink } from './runner-link.js';
 
-const LIFE = ['connect', 'startTransaction', 'commitTransaction', 'rollbackTransaction', 'release'] as const;
+const LIFECYCLE_METHODS = [
+  'connect',
+  'startTransaction',
+  'commitTransaction',
+  'rollbackTransaction',
+  'release',
+] as const;
 
 /** The methods that each runner had before the late wrappers got it. */
 const earlyMethods = new WeakMap<
   Runner,
-  { readonly query: Runner['query']; readonly life: readonly unknown[] }
+  { readonly query: Runner['query']; readonly lifecycle: readonly unknown[] }
 >();
 
 /** The joined runners whose `query` a late wrapper has wrapped. */
 const queued = new WeakSet<JoinedRunner>();
 
 export function noteEarlyMethods(runner: Runner): void {
-  earlyMethods.set(runner, { query: runner.query, life: LIFE.map((name) => Reflect.get(runner, name)) });
+  earlyMethods.set(runner, {
+    query: runner.query,
+    lifecycle: LIFECYCLE_METHODS.map((name) => Reflect.get(runner, name)),
+  });
 }
 
 /** Whether the late wrappers may get the joined runners of this transaction: see the two cases at the top of this file. */
@@ -32,7 +41,10 @@ export function mayWrapJoinedRunners(link: RunnerLink): boolean {
   if (link.hasOtherRunners) return true;
   if (!link.transaction.isOpen) return false;
   const { host } = link;
-  return earlyMethods.get(host)?.life.every((method, index) => method === host[LIFE[index]]) === true;
+  return (
+    earlyMethods.get(host)?.lifecycle.every((method, index) => method === host[LIFECYCLE_METHODS[index]]) ===
+    true
+  );
 }
 
 /**

@@ -14,7 +14,7 @@ const relays = new WeakMap<TreeNode, { readonly sender: JoinedRunner; readonly h
 export async function relay<T>(sender: JoinedRunner, host: Runner, send: () => Promise<T>): Promise<T> {
   const step = currentFrame()?.node;
   if (step !== undefined) relays.set(step, { sender, host });
-  const [own, shown] = [host.data, sender.speaker.data];
+  const [own, shown] = [host.data, sender.eventRunner.data];
   host.data = shown;
   try {
     return await send();

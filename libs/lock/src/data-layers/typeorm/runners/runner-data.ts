@@ -19,8 +19,8 @@ export type Data = Record<PropertyKey, unknown>;
  */
 export class InheritedData {
   /** The host's `data` before any subscriber has run, so it contains no events. Undefined if the wrappers have stored nothing. */
-  private ofWrappers: Data | undefined;
-  private afterStart: Data | undefined;
+  private wrapperValues: Data | undefined;
+  private valuesAfterStart: Data | undefined;
   private properties: readonly PropertyKey[] = [];
 
   constructor(private readonly source: DataSourceRecord) {}
@@ -28,7 +28,7 @@ export class InheritedData {
   noteBeforeHooks(host: Runner): void {
     const data = Object(host.data) as Data;
     if (data.constructor?.name !== 'Object' || Reflect.ownKeys(data).length > 0)
-      this.ofWrappers = { ...data };
+      this.wrapperValues = { ...data };
   }
 
   /**
@@ -39,14 +39,14 @@ export class InheritedData {
     const known = { ...host.data };
     const note = (): void => {
       for (const [name, value] of Object.entries({ ...host.data }))
-        if (!(name in known)) (this.ofWrappers ??= {})[name] = value;
+        if (!(name in known)) (this.wrapperValues ??= {})[name] = value;
     };
     Promise.resolve(begin).then(note, note);
   }
 
   noteAfterHooks(host: Runner): void {
-    if (this.afterStart !== undefined || this.source.dataSource.subscribers.length === 0) return;
-    this.afterStart = { ...host.data };
+    if (this.valuesAfterStart !== undefined || this.source.dataSource.subscribers.length === 0) return;
+    this.valuesAfterStart = { ...host.data };
     this.properties = Reflect.ownKeys(host);
   }
 
@@ -55,9 +55,9 @@ export class InheritedData {
    * runner new objects, or give all runners the same ones.
    */
   newData(): object {
-    if (this.ofWrappers === undefined) return {};
+    if (this.wrapperValues === undefined) return {};
     const data = (this.source.sampleRunner()?.data ?? {}) as Data;
-    for (const [name, value] of Object.entries(this.ofWrappers)) if (!(name in data)) data[name] = value;
+    for (const [name, value] of Object.entries(this.wrapperValues)) if (!(name in data)) data[name] = value;
     return data;
   }
 
@@ -74,7 +74,7 @@ export class InheritedData {
    * `startTransaction()` sets them.
    */
   passLateValues({ data }: Runner): void {
-    if (this.afterStart !== undefined) copyValues(this.afterStart, Object(data) as Data);
+    if (this.valuesAfterStart !== undefined) copyValues(this.valuesAfterStart, Object(data) as Data);
   }
 }
 
@@ -102,25 +102,25 @@ export function isSave(node: TreeNode): node is RunningSave {
  * Marks the async context of a `save()` or `remove()` that begins its own transaction on another connection, while its code is inside a
  * transaction that the application began.
  */
-export const SAVE_BESIDE: TreeNode = { kind: 'step', isOver: false };
+export const SAVE_BESIDE_TRANSACTION: TreeNode = { kind: 'step', isOver: false };
 
-export function isInSave(): boolean {
-  return nodesOf(currentFrame()).includes(SAVE_BESIDE);
+export function isInSaveBesideTransaction(): boolean {
+  return nodesOf(currentFrame()).includes(SAVE_BESIDE_TRANSACTION);
 }
 
 /**
  * Marks the async context of any other `save()` or `remove()` that may begin its own transaction. The node counts as over from the start,
  * so that timers which subscribers start don't keep it in memory.
  */
-export const SAVE_ALONE: TreeNode = { kind: 'step', isOver: true };
+export const STANDALONE_SAVE: TreeNode = { kind: 'step', isOver: true };
 
 /**
  * Whether the running code is TypeORM's own code of such a `save()`. The manual-transaction node that its `startTransaction()` adds to the
  * async context then reaches no other code.
  */
-export function isSaveItself(): boolean {
+export function isSaveOwnCode(): boolean {
   const node = currentFrame()?.node;
-  return node === SAVE_ALONE || node === SAVE_BESIDE;
+  return node === STANDALONE_SAVE || node === SAVE_BESIDE_TRANSACTION;
 }
 
 const showing = new WeakSet<Runner>();
@@ -129,7 +129,7 @@ const showing = new WeakSet<Runner>();
  * Makes the `data` of `save(entity, { data })` appear on the runner that subscribers see. Parallel saves share that runner, so its `data`
  * becomes a getter that chooses by the async context.
  */
-export function showData(save: RunningSave, on: Runner, data: object): void {
+export function exposeSaveData(save: RunningSave, on: Runner, data: object): void {
   save.shown = { on, data };
   if (showing.has(on)) return;
   showing.add(on);

@@ -26,10 +26,10 @@ import { hasStartSubscribers, isWrapped } from '../internals/hooks.js';
 import { checkIsolationName, type Runner, type SubscriberEvent } from '../internals/private-members.js';
 import { HookSettings } from './session-settings.js';
 import { managerContextsOf } from './manager-contexts.js';
-import { PendingEnds, type RunnerCommit, type TellEnd } from './deferred-end-events.js';
+import { DeferredEndEvents, type RunnerCommit, type BroadcastEnd } from './deferred-end-events.js';
 import { RawSavepoints, RawLevels } from '../../../transactions/state/raw-savepoints.js';
 import { InheritedData } from './runner-data.js';
-import { onStandIn, tellStartAgain } from './start-hooks.js';
+import { onStandIn, replayStartSubscribers } from './start-hooks.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. `LockSession` implements it. */
 export interface ConnectionGuard {
@@ -49,7 +49,7 @@ export interface ConnectionGuard {
 }
 
 /** Lends a transaction's connection to subscribers after the transaction's end: see `pool/ended-connection.ts`. */
-export interface LateLender {
+export interface ConnectionLender {
   readonly runner: Runner | undefined;
   lend(): Runner | undefined;
   takeBack(runner: object): boolean;
@@ -74,7 +74,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    */
   hasOtherRunners = false;
   /** Lends the connection of a call to its end hooks. */
-  ended: LateLender | undefined;
+  ended: ConnectionLender | undefined;
   /**
    * Counts everything that may change what a query reads in this transaction. By this count, `lockedRow()` knows whether the row that the
    * lock has read is still current. Once the application has the driver's connection, the count is NaN, which equals no earlier count.
@@ -96,7 +96,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    */
   hasEvents = false;
   readonly family: SqlFamily;
-  protected pendingEnds: PendingEnds | undefined;
+  protected deferredEnds: DeferredEndEvents | undefined;
   /** What statements have changed in the database session, such as its settings. Undefined until a statement may have done so. */
   protected sessionChanges: SessionChanges | undefined;
   /** The levels of locked calls that have sent a statement which may have changed the session. */
@@ -176,14 +176,14 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   send(sql: string): Promise<unknown> {
-    return this.watchAnswer(() => this.sendNow(sql));
+    return this.watchResponse(() => this.sendNow(sql));
   }
 
   /** Sends a statement directly through the driver. TypeORM would run the application's query hooks, which may set a tenant themselves. */
   sendUnheard(sql: string, parameters?: unknown): Promise<unknown> {
-    return this.watchAnswer(async () => {
+    return this.watchResponse(async () => {
       const client = (await this.connect()) as {
-        query(sql: string, parameters: unknown, done: (error: unknown, answer: unknown) => void): void;
+        query(sql: string, parameters: unknown, done: (error: unknown, response: unknown) => void): void;
       };
       return promisify(client.query.bind(client))(sql, parameters);
     });
@@ -236,7 +236,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     if (this.transaction.newestLevel === this.transaction.root) return undefined;
     if (!this.needsStartWrapper && !hasStartSubscribers(this.source)) return undefined;
     return this.settings.start
-      .run((isSure) => this.runStartHooks(isSure))
+      .run((hasSetTenant) => this.runStartHooks(hasSetTenant))
       ?.then((hasOtherTenant) => {
         const [call] = callsAround();
         // Only the lease of a key that locks an entity's row has a `row`. That row was locked under the outer call's tenant.
@@ -248,11 +248,11 @@ export abstract class RunnerLink implements GatedLink<Runner> {
       });
   }
 
-  private runStartHooks(isSure: boolean): Promise<void> {
+  private runStartHooks(hasSetTenant: boolean): Promise<void> {
     const runner = this.source.createJoinedRunner?.(this.transaction) ?? this.runner;
-    return this.hookSettings.tellInner('AfterTransactionStart', () =>
+    return this.hookSettings.runInnerHooks('AfterTransactionStart', () =>
       onStandIn(this, runner, async (standIn) => {
-        await tellStartAgain(this.source, standIn, isSure);
+        await replayStartSubscribers(this.source, standIn, hasSetTenant);
         if (this.needsStartWrapper) await standIn.startTransaction();
       }),
     );
@@ -283,12 +283,12 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const sql = textOf(statement);
     const { lockedIn } = this;
-    const answer = this.watchSession(sql, this.watchAnswer(send));
-    if (lockedIn === undefined) return answer;
+    const response = this.watchSession(sql, this.watchResponse(send));
+    if (lockedIn === undefined) return response;
     const mayBeRaw =
       lockedIn === 'postgres' && RawSavepoints.mayBeIn(sql) && this.transaction.openSavepoints === 0;
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
-    return answer.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
+    return response.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
       // The guard has already passed the error to `Ending`. On PostgreSQL, or if the connection has ended, the error alone shows what is
       // lost. After an error from MySQL or MariaDB, `Ending` must still find out whether the transaction is open.
@@ -298,13 +298,13 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     });
   }
 
-  protected watchSession<T>(sql: string, answer: Promise<T>): Promise<T> {
-    this.rawLevels.follow(sql, this.family, answer);
-    if (!mayChangeSession(sql, this.family)) return answer;
+  protected watchSession<T>(sql: string, response: Promise<T>): Promise<T> {
+    this.rawLevels.follow(sql, this.family, response);
+    if (!mayChangeSession(sql, this.family)) return response;
     const { newestLevel } = this.transaction;
     if (this.begunBy === 'lock' || newestLevel.call !== undefined)
       (this.changingLevels ??= new Set()).add(newestLevel);
-    return this.changes.watch(sql, !this.hookSettings.hasStarted, answer);
+    return this.changes.watch(sql, !this.hookSettings.hasStarted, response);
   }
 
   private get changes(): SessionChanges {
@@ -315,17 +315,17 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    * The session changes that may have been left behind, because the library may have rejected the statement that resets them. That can
    * happen after the transaction has failed, or in a call that was rolled back.
    */
-  protected get doubtfulChanges(): SessionChanges | undefined {
+  protected get leftoverChanges(): SessionChanges | undefined {
     const { sessionChanges, changingLevels, transaction } = this;
     if (sessionChanges === undefined || transaction.failure !== undefined) return sessionChanges;
     return [...(changingLevels ?? [])].some(({ isUndone }) => isUndone) ? sessionChanges : undefined;
   }
 
-  protected watchAnswer<T>(send: () => Promise<T>): Promise<T> {
-    const answer = this.guard === undefined ? send() : this.guard.send(send);
-    if (this.rawSavepoints?.awaitsRollback !== true) return answer;
+  protected watchResponse<T>(send: () => Promise<T>): Promise<T> {
+    const response = this.guard === undefined ? send() : this.guard.send(send);
+    if (this.rawSavepoints?.awaitsRollback !== true) return response;
     const { ending, firstKey } = this.transaction;
-    return answer.catch((error: unknown) => {
+    return response.catch((error: unknown) => {
       throw ending.explainRefusal(error, firstKey) ?? error;
     });
   }
@@ -360,16 +360,16 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /** Broadcasts an event of a nested transaction. If `level` is given, the subscribers' queries run in that savepoint. */
-  private tellNested(
+  private broadcastNested(
     runner: Runner,
     event: SubscriberEvent,
     level?: Level,
     broadcast = (): Promise<void> => runner.broadcaster.broadcast(event),
   ): Promise<void> {
     const isInCall = this.isInCall(runner);
-    const tell = (): Promise<void> =>
-      isInCall ? this.hookSettings.tellInner(event, broadcast) : broadcast();
-    return level === undefined ? tell() : this.transaction.enter(tell, false, level);
+    const runHooks = (): Promise<void> =>
+      isInCall ? this.hookSettings.runInnerHooks(event, broadcast) : broadcast();
+    return level === undefined ? runHooks() : this.transaction.enter(runHooks, false, level);
   }
 
   /**
@@ -387,16 +387,16 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     if (this.transaction.isOpen) {
       if (typeof isolation === 'string') await checkIsolationName(this.source.dataSource, isolation);
       this.checkIsolation(isolation);
-      await this.tellNested(runner, 'BeforeTransactionStart');
+      await this.broadcastNested(runner, 'BeforeTransactionStart');
     }
     const level = await this.transaction.begin(isManual, around);
     if (level === undefined) return undefined;
     onBegun?.(level);
     try {
       if (level.ownsSettings) this.noteScope?.(level, isolation);
-      await this.tellNested(runner, 'AfterTransactionStart', level);
+      await this.broadcastNested(runner, 'AfterTransactionStart', level);
       if (level.ownsSettings && this.isInCall(runner) && this.needsStartWrapper)
-        await this.tellNested(runner, 'AfterTransactionStart', level, () =>
+        await this.broadcastNested(runner, 'AfterTransactionStart', level, () =>
           onStandIn(this, runner, (standIn) => standIn.startTransaction()),
         );
     } catch (error) {
@@ -407,27 +407,27 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /** @param broadcastEnd - runs instead of the broadcast of `afterTransactionCommit` */
-  async commitNested(runner: Runner, level: Level, tell?: TellEnd): Promise<void> {
-    await this.tellNested(runner, 'BeforeTransactionCommit', level);
+  async commitNested(runner: Runner, level: Level, broadcastEnd?: BroadcastEnd): Promise<void> {
+    await this.broadcastNested(runner, 'BeforeTransactionCommit', level);
     await this.transaction.release(level);
     const event = 'AfterTransactionCommit';
-    await this.tellNested(runner, event, undefined, tell && (() => tell(event)));
+    await this.broadcastNested(runner, event, undefined, broadcastEnd && (() => broadcastEnd(event)));
   }
 
-  async rollBackNested(runner: Runner, level: Level, tell?: TellEnd): Promise<void> {
+  async rollBackNested(runner: Runner, level: Level, broadcastEnd?: BroadcastEnd): Promise<void> {
     if (level.state !== 'open') return;
-    await this.tellNested(runner, 'BeforeTransactionRollback', level).finally(() =>
+    await this.broadcastNested(runner, 'BeforeTransactionRollback', level).finally(() =>
       this.transaction.undo(level),
     );
     const event = 'AfterTransactionRollback';
-    await this.tellNested(runner, event, undefined, tell && (() => tell(event)));
+    await this.broadcastNested(runner, event, undefined, broadcastEnd && (() => broadcastEnd(event)));
   }
 
   /** Defers the event of a joined runner's outermost commit until the real transaction has ended. */
-  tellAtEnd(commit: RunnerCommit, depth = 1): void {
+  deferEndEvent(commit: RunnerCommit, depth = 1): void {
     const { hasEvents, hookSettings } = this;
-    this.pendingEnds ??= new PendingEnds(() => hasEvents && !hookSettings.hasSessionSettings);
-    this.pendingEnds.add(commit, depth);
+    this.deferredEnds ??= new DeferredEndEvents(() => hasEvents && !hookSettings.hasSessionSettings);
+    this.deferredEnds.add(commit, depth);
   }
 
   protected checkIsolation(isolation: unknown): void {

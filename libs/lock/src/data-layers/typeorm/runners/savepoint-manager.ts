@@ -17,7 +17,7 @@ import type { Manager } from '../internals/private-members.js';
  * The manager is a proxy that only calls the outer manager in the savepoint's context. Its `queryRunner` is the same object that
  * subscribers see, unless that property is read from a callback with another context.
  */
-export function savepointManager(manager: Manager, carried: HandleTarget): Manager {
+export function savepointManager(manager: Manager, handleTarget: HandleTarget): Manager {
   const proxies = new WeakMap<object, object>();
   /**
    * Whether a value belongs to the outer manager. A manager or query builder has its `queryRunner`, and a repository or runner its
@@ -33,39 +33,39 @@ export function savepointManager(manager: Manager, carried: HandleTarget): Manag
   const proxyOf = (target: object): object => {
     return proxies.getOrInsertComputed(target, () => new Proxy(target, { get }));
   };
-  const carry = (value: unknown): unknown => (isHandle(value) ? proxyOf(value) : value);
+  const proxyIfHandle = (value: unknown): unknown => (isHandle(value) ? proxyOf(value) : value);
   function get(target: object, name: string | symbol): unknown {
     const member: unknown = Reflect.get(target, name);
-    if (name === 'manager') return carry(member);
-    if (name === 'queryRunner' && isHandle(member) && isElsewhere(carried)) {
-      handleRegistry.set(proxyOf(member), carried);
+    if (name === 'manager') return proxyIfHandle(member);
+    if (name === 'queryRunner' && isHandle(member) && isOutsideSavepoint(handleTarget)) {
+      handleRegistry.set(proxyOf(member), handleTarget);
       return proxyOf(member);
     }
     // The `target` of a repository is a function, but no method: it is the class of the entity.
     if (typeof member !== 'function' || name === 'constructor' || name === 'target') return member;
     return (...args: unknown[]) => {
-      const { transaction, savepoint = transaction.root } = carried;
+      const { transaction, savepoint = transaction.root } = handleTarget;
       const apply = (): unknown => Reflect.apply(member, target, args);
       const call = (): unknown =>
-        runInHandleTarget(carried, () => throughHandle(savepoint, transaction.level, apply));
-      return carry(
-        transaction.isOpen || transaction.begunBy !== 'lock' ? call() : runInside(THROUGH_ENDED, call),
+        runInHandleTarget(handleTarget, () => throughHandle(savepoint, transaction.level, apply));
+      return proxyIfHandle(
+        transaction.isOpen || transaction.begunBy !== 'lock' ? call() : runInside(ENDED_MANAGER_CALL, call),
       );
     };
   }
-  const handle = carry(manager) as Manager;
-  handleRegistry.set(handle, carried);
+  const handle = proxyIfHandle(manager) as Manager;
+  handleRegistry.set(handle, handleTarget);
   return handle;
 }
 
-const THROUGH_ENDED: TreeNode = { kind: 'step', isOver: false };
+const ENDED_MANAGER_CALL: TreeNode = { kind: 'step', isOver: false };
 
 /** Whether the running code is inside a method of a {@link savepointManager} that was called after the end of a call's transaction. */
 export function isThroughEndedManager(): boolean {
-  return nodesOf(currentFrame()).includes(THROUGH_ENDED);
+  return nodesOf(currentFrame()).includes(ENDED_MANAGER_CALL);
 }
 
 /** Whether the savepoint is open, and the running code is outside it. */
-function isElsewhere(carried: HandleTarget): boolean {
-  return carried.savepoint?.state === 'open' && levelOf(carried) !== carried.transaction.level;
+function isOutsideSavepoint(handleTarget: HandleTarget): boolean {
+  return handleTarget.savepoint?.state === 'open' && levelOf(handleTarget) !== handleTarget.transaction.level;
 }

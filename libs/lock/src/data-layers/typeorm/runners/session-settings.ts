@@ -60,23 +60,23 @@ export class HookSettings {
   /** True once the call has begun to commit. From then on, statements count as those of its end hooks. */
   isCommitting = false;
   /** The statements with which the start hooks have changed settings. The hooks of an inner transaction may repeat these statements. */
-  private ofStart: Query[] | undefined;
+  private startStatements: Query[] | undefined;
   /** The changes in each **scope**, which is a savepoint with `ownsSettings`. The root level stands for the code outside all scopes. */
   private changes: WeakMap<Level, Changes> | undefined;
   /**
    * The statement that has last made each setting outside all scopes. PostgreSQL's local settings are left out, because they end anyway.
    */
-  private ofSession: Map<string, Query> | undefined;
+  private sessionStatements: Map<string, Query> | undefined;
   /** The names in {@link sessionStatements} whose value a scope has since changed for the whole session. */
   private replaced: Set<string> | undefined;
   /** The runners whose reset was skipped. They may only send further resets, because any other statement would get the wrong tenant. */
-  private leavers: WeakSet<Sender> | undefined;
+  private runnersWithSkippedReset: WeakSet<Sender> | undefined;
 
   constructor(private readonly link: Owner) {}
 
   /** Whether a statement outside all scopes has made a setting that outlasts the transaction. */
   get hasSessionSettings(): boolean {
-    return this.ofSession !== undefined;
+    return this.sessionStatements !== undefined;
   }
 
   get origin(): Origin {
@@ -85,9 +85,9 @@ export class HookSettings {
   }
 
   /** Runs the hooks for an event of a transaction inside the call, and marks their async context with that event. */
-  async tellInner(event: SubscriberEvent, tell: () => Promise<void>): Promise<void> {
+  async runInnerHooks(event: SubscriberEvent, hooks: () => Promise<void>): Promise<void> {
     const hook: InnerHook = { kind: 'step', isOver: false, event };
-    await Promise.resolve(runInside(hook, tell)).finally(() => (hook.isOver = true));
+    await Promise.resolve(runInside(hook, hooks)).finally(() => (hook.isOver = true));
   }
 
   /**
@@ -99,13 +99,17 @@ export class HookSettings {
     if (this.hasStarted && !(transaction.hasLocks && transaction.isOpen)) return undefined;
     const sql = textOfQuery(text);
     const isSetter = changesSettings(sql, family);
-    if (sender && this.leavers?.has(sender) && (!isSetter || changesMoreThanSettings(sql, family)))
+    if (
+      sender &&
+      this.runnersWithSkippedReset?.has(sender) &&
+      (!isSetter || changesMoreThanSettings(sql, family))
+    )
       return Promise.reject(this.refuse());
     if (!isSetter) return undefined;
     const query: Query = [sql, Array.isArray(parameters) ? parameters : []];
     const all = SETTINGS[family].namesIn(...query);
     const names = all.filter((name) => name !== undefined);
-    if (!this.hasStarted) (this.ofStart ??= []).push(query);
+    if (!this.hasStarted) (this.startStatements ??= []).push(query);
     const scope = this.scopeAround(level ?? transaction.level);
     const cause = nodesOf(currentFrame()).find((node) => isSlot(node) || isRunningHook(node));
     const event = cause !== undefined && isRunningHook(cause) ? cause.event : undefined;
@@ -122,7 +126,7 @@ export class HookSettings {
     if (event === 'AfterTransactionRollback' || event === 'AfterTransactionCommit')
       if (names.some(isOfOther))
         return changesMoreThanSettings(sql, family) ? Promise.reject(this.refuse()) : Promise.resolve([]);
-    const isRepeated = this.ofStart?.some((each) => isDeepStrictEqual(each, query)) === true;
+    const isRepeated = this.startStatements?.some((each) => isDeepStrictEqual(each, query)) === true;
     if (event === 'BeforeTransactionStart' || (event === 'AfterTransactionStart' && all.length === 0))
       return isRepeated ? undefined : Promise.reject(this.refuse());
     if (all.length === 0 && scope.ownsSettings && !isRepeated) source.warnOnce(SETTING_STAYS);
@@ -131,7 +135,7 @@ export class HookSettings {
       const hasShared = all.every((name) => name && isOfOther(name) && lastOf(name)?.senders.has(bare));
       if (!hasShared || changesMoreThanSettings(sql, family)) return Promise.reject(this.refuse());
       for (const name of names) lastOf(name)?.senders.delete(bare);
-      (this.leavers ??= new WeakSet()).add(bare);
+      (this.runnersWithSkippedReset ??= new WeakSet()).add(bare);
       return Promise.resolve([]);
     }
     this.noteChange(query, names, scope, bare);
@@ -156,15 +160,15 @@ export class HookSettings {
       if (last !== undefined && isDeepStrictEqual(last.query, query)) last.senders.add(sender);
       else changes.set(name, { query, senders: new Set([sender]) });
       if (local.includes(name)) continue;
-      if (scope === transaction.root) (this.ofSession ??= new Map()).set(name, query);
-      else if (!isDeepStrictEqual(this.ofSession?.get(name) ?? query, query))
+      if (scope === transaction.root) (this.sessionStatements ??= new Map()).set(name, query);
+      else if (!isDeepStrictEqual(this.sessionStatements?.get(name) ?? query, query))
         (this.replaced ??= new Set()).add(name);
     }
   }
 
   /** Called when a runner begins its outermost transaction. Fails the call if that runner's reset was skipped. */
   noteBegin(sender: Sender): void {
-    if (this.leavers?.has(sender) === true) throw this.refuse();
+    if (this.runnersWithSkippedReset?.has(sender) === true) throw this.refuse();
   }
 
   /**
@@ -172,9 +176,9 @@ export class HookSettings {
    * end hooks need the call's own tenant.
    */
   restoreSession(): Promise<unknown> | undefined {
-    const { replaced, ofSession = [], link } = this;
+    const { replaced, sessionStatements = [], link } = this;
     if (replaced === undefined) return undefined;
-    return [...ofSession]
+    return [...sessionStatements]
       .filter(([name, [sql]]) => replaced.has(name) && !changesMoreThanSettings(sql, link.family))
       .reduce<Promise<unknown>>((sent, [, query]) => sent.then(() => link.sendUnheard(...query)), DONE);
   }

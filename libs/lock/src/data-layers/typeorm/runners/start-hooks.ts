@@ -59,14 +59,14 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
  *
  * @param hasSetTenant - whether a hook has set a tenant in this transaction
  */
-export async function tellStartAgain(
+export async function replayStartSubscribers(
   { dataSource }: DataSourceRecord,
   standIn: Runner,
-  isSure: boolean,
+  hasSetTenant: boolean,
 ): Promise<void> {
   const all = dataSource.subscribers.filter((each) => START_HOOKS.some((hook) => hook in each));
   const subscribers =
-    isSure && all.length === 1 ? all : all.filter((each) => !END_HOOKS.some((hook) => hook in each));
+    hasSetTenant && all.length === 1 ? all : all.filter((each) => !END_HOOKS.some((hook) => hook in each));
   const event = { dataSource, connection: dataSource, queryRunner: standIn, manager: standIn.manager };
   for (const hook of START_HOOKS) {
     for (const subscriber of subscribers)

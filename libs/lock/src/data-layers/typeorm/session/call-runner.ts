@@ -60,7 +60,7 @@ export class CallRunner {
   constructor(
     private readonly link: RunnerLink,
     private readonly connection: PooledConnection,
-    private readonly tell: (event: SubscriberEvent) => Promise<void>,
+    private readonly broadcast: (event: SubscriberEvent) => Promise<void>,
   ) {
     const runner = (this.runner = connection.runner as unknown as Runner);
     const inner = (this.inner = runnerBehind(runner));
@@ -70,8 +70,8 @@ export class CallRunner {
       this.restoreQuery = wrapMethod(runner, 'query', (_send, [sql, ...more]: [string]) =>
         this.receive(sql, more),
       );
-    const carried = { transaction: link.transaction };
-    handleRegistry.set(runner, carried).set(inner, carried);
+    const handleTarget = { transaction: link.transaction };
+    handleRegistry.set(runner, handleTarget).set(inner, handleTarget);
   }
 
   get isStartingOrCommitting(): boolean {
@@ -116,7 +116,7 @@ export class CallRunner {
     const broadcast = (event: SubscriberEvent, ...more: []): Promise<void> => {
       // The runner is restored before the end hooks, because they may run a transaction of their own on it.
       if (isEndEvent(event)) this.restore(1);
-      return event.includes('Transaction') ? this.tell(event) : broadcaster.broadcast(event, ...more);
+      return event.includes('Transaction') ? this.broadcast(event) : broadcaster.broadcast(event, ...more);
     };
     this.inner.broadcaster = Object.assign(Object.create(broadcaster) as object, { broadcast });
   }

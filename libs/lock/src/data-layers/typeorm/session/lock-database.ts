@@ -29,12 +29,12 @@ import type { Driver } from '../drivers/driver.js';
 import { MYSQL2 } from '../drivers/mysql2.js';
 import { PG } from '../drivers/pg.js';
 import { TableCheck } from '../table/table-check.js';
-import { ExplainedLimit, AnswerTimeout, pause, WaitLimit } from '../internals/wait-limit.js';
+import { ExplainedTimeout, ResponseTimeout, pause, WaitLimit } from '../internals/wait-limit.js';
 import type { DataSourceRecord, JoinedRunnerFactory } from '../internals/data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
 import { patchForJoining } from '../patches/patches.js';
 import { connectionsInUse, poolSizeOf } from '../internals/pools.js';
-import { missingOfDriver, type Source } from '../internals/private-members.js';
+import { missingDriverMembers, type Source } from '../internals/private-members.js';
 import { sourceInUse } from '../internals/proxies.js';
 
 /** Everything that locks share for one data source: its dialect, its connections, and the check of its lock table. */
@@ -57,8 +57,8 @@ export class LockDatabase {
   /** What Nest provides: {@link dataSource}, or a proxy of it. */
   private readonly provided: DataSource;
   /** The database for the other tenants of a proxy: see {@link current}. */
-  private ofTenants: LockDatabase | undefined;
-  private heard: { readonly at: number; readonly answer: Promise<unknown> } | undefined;
+  private tenantDatabase: LockDatabase | undefined;
+  private lastPing: { readonly at: number; readonly response: Promise<unknown> } | undefined;
 
   /**
    * @param name - the data source's name; the default one when absent
@@ -109,11 +109,11 @@ export class LockDatabase {
   get current(): LockDatabase {
     const { provided, dataSource } = this;
     if (provided === dataSource || provided.driver === dataSource.driver) return this;
-    return (this.ofTenants ??= new LockDatabase(this.nest, this.name, this.user, true));
+    return (this.tenantDatabase ??= new LockDatabase(this.nest, this.name, this.user, true));
   }
 
   /** @throws {LockConfigurationError} two data sources have the same name, so repositories may use another one than the lock does. */
-  async checkAtStart(): Promise<void> {
+  async checkAtStartup(): Promise<void> {
     if (this.record.hasNamesake) {
       throw new LockConfigurationError(
         `The application has two data sources ${this.name === undefined ? 'without a name' : `named "${this.name}"`}, so ` +
@@ -122,11 +122,11 @@ export class LockDatabase {
         { strategy: this.strategy },
       );
     }
-    await this.table.checkAtStart();
+    await this.table.checkAtStartup();
   }
 
   async stopPurge(): Promise<void> {
-    await Promise.all([this.purge.stop(), this.ofTenants?.stopPurge()]);
+    await Promise.all([this.purge.stop(), this.tenantDatabase?.stopPurge()]);
   }
 
   /** @throws {LockUnavailableError} the data source is not initialised yet, or was destroyed, so it has no pool and knows no entities. */
@@ -144,7 +144,7 @@ export class LockDatabase {
    * @throws {LockConfigurationError} the server is not supported.
    */
   async identify(
-    run = (question: string): Promise<readonly StatementResult[]> => this.run(question),
+    run = (statement: string): Promise<readonly StatementResult[]> => this.run(statement),
   ): Promise<Dialect> {
     if (this.isIdentified) return this.dialect;
     const version = String(valueOf(await run(ASK_VERSION), 'version'));
@@ -168,7 +168,7 @@ export class LockDatabase {
     key?: string,
     wait = new WaitLimit(),
   ): Promise<readonly StatementResult[]> {
-    return this.runOn(await this.checkouts.forQuestion(wait, key), statements, key, wait);
+    return this.runOn(await this.checkouts.forLibraryStatements(wait, key), statements, key, wait);
   }
 
   get isPoolFull(): boolean {
@@ -180,7 +180,7 @@ export class LockDatabase {
    * Like {@link run}, but uses the spare connection if the pool is full. This is for queries about a lock, because the calls that wait for
    * that lock may be the ones that fill the pool.
    */
-  look(statements: Statements, key?: string): Promise<readonly StatementResult[]> {
+  runOnSpareIfFull(statements: Statements, key?: string): Promise<readonly StatementResult[]> {
     if (!this.isPoolFull) return this.run(statements, key);
     // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare.run(statements, SPARE_LIMIT_MS).catch(() => this.run(statements, key));
@@ -192,16 +192,20 @@ export class LockDatabase {
    * @param limit - milliseconds to reach the database
    * @param poolLimit - how many of those milliseconds to wait for the pool
    */
-  async ask(
+  async runOnPoolOrSpare(
     statements: Statements,
     limit: number,
     poolLimit = limit / 4,
   ): Promise<readonly StatementResult[]> {
     const wait = new WaitLimit(0, limit);
-    const pooled = await this.checkouts.forQuestion(new WaitLimit(0, poolLimit)).catch(() => undefined);
+    const pooled = await this.checkouts
+      .forLibraryStatements(new WaitLimit(0, poolLimit))
+      .catch(() => undefined);
     if (pooled !== undefined) return this.runOn(pooled, statements, undefined, wait);
     // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
-    return this.spare.run(statements, wait.leftToReach).catch(() => this.run(statements, undefined, wait));
+    return this.spare
+      .run(statements, wait.leftToReachDatabase)
+      .catch(() => this.run(statements, undefined, wait));
   }
 
   /**
@@ -225,7 +229,7 @@ export class LockDatabase {
     wait: WaitLimit,
   ): Promise<readonly StatementResult[]> {
     try {
-      const results = await connection.run(statements, wait.answerLimit, wait);
+      const results = await connection.run(statements, wait.responseTimeout, wait);
       this.checkPrivateMembers(connection);
       return results;
     } catch (error) {
@@ -235,7 +239,7 @@ export class LockDatabase {
       wait.throwIfAborted();
       throw this.failure(error, key);
     } finally {
-      void connection.giveBack();
+      void connection.returnToPool();
     }
   }
 
@@ -247,14 +251,14 @@ export class LockDatabase {
     this.hasCheckedMembers = true;
     const { record } = this;
     const lossOfSpare = 'While the pool is used up, a holder with a long query can lose its lock.';
-    record.warnOfMissing('TypeORM', missingOfDriver(record.dataSource), lossOfSpare);
+    record.warnOfMissing('TypeORM', missingDriverMembers(record.dataSource), lossOfSpare);
     const loss = 'A statement that ends the transaction of a lock may go unnoticed.';
     record.warnOfMissing(this.driver.name, missingMembers, loss);
   }
 
   /** Whether this session is running a query, in a transaction that began at least `age` milliseconds ago. */
-  async isAtWork(session: number, age: number, limit: number): Promise<boolean> {
-    const results = await this.ask(this.dialect.oversight.lookAtWork(session, age), limit);
+  async isRunningQuery(session: number, age: number, limit: number): Promise<boolean> {
+    const results = await this.runOnPoolOrSpare(this.dialect.oversight.lookAtWork(session, age), limit);
     return hasRows(results);
   }
 
@@ -263,25 +267,30 @@ export class LockDatabase {
    *
    * @throws the server doesn't respond.
    */
-  async hear(limit: number): Promise<void> {
+  async ping(limit: number): Promise<void> {
     const at = performance.now();
-    if (this.heard === undefined || at - this.heard.at > limit) {
-      const answer = this.ask('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch((error: unknown) => {
-        // The pool's connection may have been stale, so the spare connection gets the remaining time.
-        const left = at + limit - performance.now();
-        if (left <= 0) throw error;
-        return this.spare.run('SELECT 1', left);
-      });
-      this.heard = { at, answer };
-      answer.catch(() => (this.heard = undefined));
+    if (this.lastPing === undefined || at - this.lastPing.at > limit) {
+      const response = this.runOnPoolOrSpare('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch(
+        (error: unknown) => {
+          // The pool's connection may have been stale, so the spare connection gets the remaining time.
+          const left = at + limit - performance.now();
+          if (left <= 0) throw error;
+          return this.spare.run('SELECT 1', left);
+        },
+      );
+      this.lastPing = { at, response };
+      response.catch(() => (this.lastPing = undefined));
     }
-    await this.heard.answer;
+    await this.lastPing.response;
   }
 
   /** Whether a call holds the lock for which a statement has just timed out. True if the server can't say. */
   async hasHolder(lock: LockIdentity, limit: number): Promise<boolean> {
-    const question = this.dialect.oversight.lookForHolder?.(lock);
-    return question === undefined || this.ask(question, limit, SHORT_POOL_LIMIT_MS).then(hasRows, () => true);
+    const statement = this.dialect.oversight.lookForHolder?.(lock);
+    return (
+      statement === undefined ||
+      this.runOnPoolOrSpare(statement, limit, SHORT_POOL_LIMIT_MS).then(hasRows, () => true)
+    );
   }
 
   /** Turns an error of the driver into the error that the user gets. The caller must handle the failures `busy` and `deadlock` itself. */
@@ -290,7 +299,7 @@ export class LockDatabase {
     const { dialect } = this;
     switch (dialect.failureOf(error)) {
       case 'schema':
-        if (!mayNotEndSession(error)) return this.table.refusal(error, key);
+        if (!mayNotEndSession(error)) return this.table.missingTableError(error, key);
         return new LockConfigurationError(
           `PostgreSQL doesn't let this role end the holder's session (${errorText(error)}), so the holder keeps the lock. The active ` +
             "role needs the rights of the holder's login, which a role from ALTER ROLE … SET role lacks. Grant it pg_signal_backend, " +
@@ -314,7 +323,7 @@ export class LockDatabase {
   }
 
   unavailable(reason: string, key?: string, cause?: unknown): LockUnavailableError {
-    const mayBeBlocked = cause instanceof AnswerTimeout && !(cause instanceof ExplainedLimit);
+    const mayBeBlocked = cause instanceof ResponseTimeout && !(cause instanceof ExplainedTimeout);
     const advice = mayBeBlocked ? ` ${BLOCKED_TABLE}` : isOutOfLocks(cause) ? ` ${TOO_MANY_LOCKS}` : '';
     return new LockUnavailableError(reason + advice, { key, strategy: this.strategy, cause });
   }
@@ -325,7 +334,7 @@ export class LockDatabase {
    */
   async close(): Promise<void> {
     const wait = new WaitLimit(CLOSE_LIMIT_MS);
-    await Promise.all([this.purge.stop(), this.ofTenants?.close()]);
+    await Promise.all([this.purge.stop(), this.tenantDatabase?.close()]);
     while (!this.checkouts.isIdle && wait.left > 0) await pause(POLL_INTERVAL_MS);
   }
 }

@@ -30,7 +30,7 @@ import { within } from '../internals/wait-limit.js';
 import type { JoinedRunner } from '../internals/data-source-record.js';
 import { StaleSaveChecks } from '../stale-saves/stale-save-check.js';
 import type { Level } from '../../../transactions/state/level.js';
-import type { LaterTurns } from '../pool/multi-key-queueing.js';
+import type { LaterKeyTurns } from '../pool/multi-key-queueing.js';
 
 /** The link of a transaction that a locked call has begun. Its {@link LockSession} watches the server. */
 export class LockLink extends RunnerLink implements LeaseTransaction {
@@ -47,7 +47,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    */
   onEnding: (() => void) | undefined;
   /** Set if the call has further keys, which it will lock in this transaction. */
-  laterTurns: LaterTurns | undefined;
+  laterKeyTurns: LaterKeyTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/transaction-of-test.ts`. */
   inTest: CallInTest | undefined;
   declare ended: EndedConnection | undefined;
@@ -89,7 +89,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     this.isQueryWrapped = isWrapped(host, 'query');
     this.hasOtherRunners = connection.call?.hasOtherRunners === true;
     this.runner = database.createJoinedRunner(this.transaction, true);
-    this.own = { connection, callRunner: new CallRunner(this, connection, (event) => this.tell(event)) };
+    this.own = { connection, callRunner: new CallRunner(this, connection, (event) => this.broadcast(event)) };
     this.call = this.source.pool.beginCall(this.transaction);
     this.session = new LockSession(this, database, connection, grant, ttl);
     this.session.start();
@@ -181,7 +181,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       this.hookSettings.isCommitting = true;
       if (transaction.isOpen) await this.callRunner.drive('commitTransaction', () => this.sendCommit());
       else await this.sendCommit();
-      if (this.doubtfulChanges !== undefined) await this.checkSession();
+      if (this.leftoverChanges !== undefined) await this.checkSession();
     } catch (error) {
       if (transaction.isCommitted) this.isUnclean = true;
       else await this.rollback();
@@ -217,7 +217,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     if (!transaction.isBusy) return undefined;
     return within(transaction.drain(), this.commitLimit).catch(() => {
       session.expectedLoss = 'a query that was not awaited was still running at the commit';
-      session.cut(session.expectedLoss);
+      session.destroyConnection(session.expectedLoss);
     });
   }
 
@@ -242,10 +242,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     this.hasSentCommit = true;
     this.passKey();
     const { adviceOnTtl } = session;
-    let isAnswered = false;
-    const isStored = (answer: StatementResult): boolean => {
-      isAnswered = true;
-      const problem = this.database.dialect.commitProblem(answer);
+    let hasResponse = false;
+    const isStored = (response: StatementResult): boolean => {
+      hasResponse = true;
+      const problem = this.database.dialect.commitProblem(response);
       if (problem !== undefined) throw transaction.usageError(problem);
       return true;
     };
@@ -253,7 +253,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       await ending.commit(() => connection.commit(this.commitLimit), isStored);
     } catch (error) {
       if (ending.mayBeStored) this.endFailure = (error as Error).cause as Error;
-      this.isInDoubt = ending.mayBeStored || (isAnswered && this.family === 'mysql');
+      this.isInDoubt = ending.mayBeStored || (hasResponse && this.family === 'mysql');
       if (this.isInDoubt) connection.destroy('no end hook has reset it');
       if (adviceOnTtl !== undefined && error instanceof LockLostError) throw withAdvice(error, adviceOnTtl);
       // The library has sent the COMMIT without TypeORM. So the driver's error is wrapped here, as TypeORM would have done.
@@ -276,23 +276,23 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     if (this.starting === undefined) {
       // No work has run, so `startTransaction()` was never called, and TypeORM has nothing to roll back. Only the events are broadcast.
       if (this.hasSubscribers)
-        for (const event of ROLLBACK_EVENTS) await this.tell(event).catch(() => undefined);
+        for (const event of ROLLBACK_EVENTS) await this.broadcast(event).catch(() => undefined);
     } else if (!this.isInDoubt) {
       const timer = setTimeout(() => void send(), ROLLBACK_LIMIT_MS);
       await this.callRunner.drive('rollbackTransaction', send).catch(() => (this.isUnclean = true));
       clearTimeout(timer);
     }
     await send();
-    if (this.doubtfulChanges !== undefined) await this.checkSession();
+    if (this.leftoverChanges !== undefined) await this.checkSession();
     await this.release();
   }
 
   private async checkSession(): Promise<void> {
     const connection = this.own?.connection;
     if (connection === undefined || this.inTest !== undefined) return;
-    const ask = async (sql: string): Promise<StatementResult['rows']> =>
+    const query = async (sql: string): Promise<StatementResult['rows']> =>
       (await connection.run(sql, ROLLBACK_LIMIT_MS))[0].rows;
-    if (await this.doubtfulChanges?.remain(ask)) this.isUnclean = true;
+    if (await this.leftoverChanges?.remain(query)) this.isUnclean = true;
   }
 
   private async sendRollback(): Promise<void> {
@@ -320,8 +320,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     this.passKey();
     // The permit is returned after one pass of the event loop. Without slow hooks, the connection is released before that, so the next call
     // finds it in the pool.
-    const seat = connection.call?.seat;
-    const passing = seat && setImmediate(() => seat.leave());
+    const permit = connection.call?.permit;
+    const passing = permit && setImmediate(() => permit.leave());
     this.ended = new EndedConnection(connection, this.call, this.source, () => {
       clearImmediate(passing);
       this.own?.callRunner.restore();
@@ -345,16 +345,16 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   }
 
   /** Broadcasts an event of the call's own transaction. While the transaction is open, all queries of the subscribers join it. */
-  private tell(event: SubscriberEvent): Promise<void> {
+  private broadcast(event: SubscriberEvent): Promise<void> {
     const { transaction, ended } = this;
     if (event === 'BeforeTransactionStart' && ended === undefined) this.inherited.noteBeforeHooks(this.host);
-    const tellOwn = (): Promise<void> => this.runner.broadcaster.broadcast(event);
-    const pending = isEndEvent(event) ? this.pendingEnds : undefined;
-    const broadcast = (): Promise<void> => pending?.tell(tellOwn) ?? tellOwn();
-    const told = ended?.runHooks(broadcast) ?? transaction.enter(broadcast, true, transaction.root);
+    const broadcastOwn = (): Promise<void> => this.runner.broadcaster.broadcast(event);
+    const pending = isEndEvent(event) ? this.deferredEnds : undefined;
+    const broadcast = (): Promise<void> => pending?.broadcast(broadcastOwn) ?? broadcastOwn();
+    const broadcasting = ended?.runHooks(broadcast) ?? transaction.enter(broadcast, true, transaction.root);
     return event === 'BeforeTransactionRollback'
-      ? within(told, ROLLBACK_LIMIT_MS).catch(() => undefined)
-      : told;
+      ? within(broadcasting, ROLLBACK_LIMIT_MS).catch(() => undefined)
+      : broadcasting;
   }
 }
 

@@ -16,8 +16,8 @@ import { LAST_QUERY_LIMIT_MS, type Transaction } from '../../../transactions/sta
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from '../pool/pooled-connection.js';
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
-import { passLateWrappers } from '../patches/patches.js';
-import { AnswerTimeout, type WaitLimit, within } from '../internals/wait-limit.js';
+import { patchAroundLateWrappers } from '../patches/patches.js';
+import { ResponseTimeout, type WaitLimit, within } from '../internals/wait-limit.js';
 
 type LossListener = (reason: string, remedy?: string) => void;
 
@@ -47,12 +47,12 @@ export class LockSession implements ConnectionGuard {
   /** One listener for each lock that is held in the transaction. */
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's response to the BEGIN had arrived, by `performance.now()`. */
-  private readonly knownAt = performance.now();
+  private readonly beginConfirmedAt = performance.now();
   /**
    * The latest time at which the server is known to have held the transaction. That is just before the last query with a response was sent,
    * or just before {@link renewOrConfirm} last found a query running.
    */
-  private heardAt: number;
+  private confirmedAt: number;
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;
   /**
@@ -74,7 +74,7 @@ export class LockSession implements ConnectionGuard {
     this.transaction = link.transaction;
     this.connection = connection;
     this.tag = connection.tag;
-    this.heardAt = grant.begunAt;
+    this.confirmedAt = grant.begunAt;
     this.renewalInterval = ttl / 3;
     this.isLimitNested = link.depth > 1;
   }
@@ -91,9 +91,9 @@ export class LockSession implements ConnectionGuard {
       const connection = await database.adopt(link);
       const sentAt = performance.now();
       const results = await connection
-        .run(database.dialect.adopt(ttl), Math.max(ttl, wait.answerLimit))
+        .run(database.dialect.adopt(ttl), Math.max(ttl, wait.responseTimeout))
         .catch((error: unknown) => {
-          void connection.giveBack();
+          void connection.returnToPool();
           throw error;
         });
       new LockSession(link, database, connection, database.dialect.grantOf(results, sentAt), ttl).start();
@@ -106,7 +106,7 @@ export class LockSession implements ConnectionGuard {
   start(): void {
     const connection = this.openConnection;
     this.link.guard = this;
-    passLateWrappers(this.database.record.dataSource);
+    patchAroundLateWrappers(this.database.record.dataSource);
     this.scheduleRenewal();
     // PostgreSQL's `transaction_timeout` ends the connection too, so a running method is rolled back with `LockLostError`.
     if (connection.endReason === undefined) connection.onEnd = (reason) => this.lose(reason);
@@ -142,7 +142,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   /** Ends the connection. That releases the transaction's locks, although their methods are still running. */
-  cut(reason: string): void {
+  destroyConnection(reason: string): void {
     this.connection?.destroy(reason);
   }
 
@@ -170,7 +170,7 @@ export class LockSession implements ConnectionGuard {
           () =>
             connection.run(
               pastSnapshot(statements(), this.database.dialect.sql, this.link.snapshot),
-              wait.answerLimit,
+              wait.responseTimeout,
               undefined,
               rowLimit?.(),
             ),
@@ -208,7 +208,7 @@ export class LockSession implements ConnectionGuard {
     // longer than the `ttl`, because timers can fire a little early.
     await within(renewed, this.leftOfTtl + 10).catch((error: unknown) => {
       this.endIfOver();
-      if (!(error instanceof AnswerTimeout)) throw error;
+      if (!(error instanceof ResponseTimeout)) throw error;
     });
     if (this.lossReason !== undefined) throw this.loss();
   }
@@ -221,15 +221,15 @@ export class LockSession implements ConnectionGuard {
   async send<T>(query: () => Promise<T>, isInOwnSavepoint = false): Promise<T> {
     const sentAt = performance.now();
     try {
-      const answer = await query();
-      this.heard(sentAt);
-      if (this.connection?.hasNoTransaction(answer) === true)
+      const response = await query();
+      this.recordConfirmation(sentAt);
+      if (this.connection?.hasNoTransaction(response) === true)
         this.transaction.ending.lose(ENDED_BY_STATEMENT);
-      return answer;
+      return response;
     } catch (error) {
-      if (this.database.dialect.isRefusal(error)) this.heard(sentAt);
-      else if (endsSession(error)) this.cut(errorText(error));
-      this.judge(error, isInOwnSavepoint);
+      if (this.database.dialect.isRefusal(error)) this.recordConfirmation(sentAt);
+      else if (endsSession(error)) this.destroyConnection(errorText(error));
+      this.handleFailure(error, isInOwnSavepoint);
       throw error;
     }
   }
@@ -244,7 +244,7 @@ export class LockSession implements ConnectionGuard {
     };
     stream.once('close', () => {
       this.readAt = undefined;
-      this.judge(stream.errored);
+      this.handleFailure(stream.errored);
     });
   }
 
@@ -273,7 +273,9 @@ export class LockSession implements ConnectionGuard {
     // The wait is limited, because an un-awaited query may run for ever. After a loss the limit is shorter, because the next holder is
     // waiting.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
-    await within(this.transaction.drain(), limit).catch((error: unknown) => this.cut(errorText(error)));
+    await within(this.transaction.drain(), limit).catch((error: unknown) =>
+      this.destroyConnection(errorText(error)),
+    );
   }
 
   async leave(): Promise<void> {
@@ -287,7 +289,7 @@ export class LockSession implements ConnectionGuard {
       // To the application, this step is a part of its COMMIT, so the error looks like a failed COMMIT.
       throw new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
-      void connection.giveBack();
+      void connection.returnToPool();
     }
   }
 
@@ -308,9 +310,11 @@ export class LockSession implements ConnectionGuard {
     const end = this.database.dialect.oversight.endWork(
       this.grant,
       this.tag,
-      performance.now() - this.knownAt,
+      performance.now() - this.beginConfirmedAt,
     );
-    await this.database.ask(end, CANCEL_LIMIT_MS).catch(() => this.database.cancelAbandoned(this.tag));
+    await this.database
+      .runOnPoolOrSpare(end, CANCEL_LIMIT_MS)
+      .catch(() => this.database.cancelAbandoned(this.tag));
   }
 
   lose(seen: string): void {
@@ -365,7 +369,7 @@ export class LockSession implements ConnectionGuard {
     }
   }
 
-  private judge(error: unknown, isInOwnSavepoint = false): void {
+  private handleFailure(error: unknown, isInOwnSavepoint = false): void {
     const { ending, newestLevel: top, root } = this.transaction;
     const { depth, family, rawSavepoints } = this.link;
     const { rollsBackOnTimeout } = this.grant;
@@ -400,7 +404,7 @@ export class LockSession implements ConnectionGuard {
    */
   endIfOver(): void {
     if (!this.transaction.isOpen || this.leftOfTtl > 0) return;
-    this.cut(
+    this.destroyConnection(
       `for longer than the ttl of ${Math.round(this.ttl)} ms nothing showed that the database still held it`,
     );
   }
@@ -408,22 +412,23 @@ export class LockSession implements ConnectionGuard {
   private async keepAlive(): Promise<void> {
     this.endIfOver();
     if (!this.transaction.isOpen) return;
-    if (this.silence >= this.renewalInterval) await this.prove().catch(() => undefined);
+    if (this.silence >= this.renewalInterval) await this.renewOrConfirm().catch(() => undefined);
     if (this.transaction.isOpen) this.scheduleRenewal();
   }
 
   /** Renews the transaction if it is idle. If a query is running, this has the server confirm that instead. */
-  private async prove(): Promise<void> {
+  private async renewOrConfirm(): Promise<void> {
     const { isBusy, hasWaitingWork } = this.transaction;
     if (!isBusy) return this.renewSoon();
     // A query is waiting behind a stream that is no longer read. That happens inside the loop over the stream, and would last for ever. So
     // nothing is renewed, and the `ttl` ends the transaction.
-    if (hasWaitingWork && this.readAt !== undefined && this.readAt < this.heardAt) return;
+    if (hasWaitingWork && this.readAt !== undefined && this.readAt < this.confirmedAt) return;
     // A renewal would wait behind the running query. That query may never have reached the server, so a second connection checks that it is
     // really running.
-    const askedAt = performance.now();
-    const age = askedAt - this.knownAt;
-    if (await this.database.isAtWork(this.grant.session, age, this.leftOfTtl / 2)) this.heard(askedAt);
+    const checkedAt = performance.now();
+    const age = checkedAt - this.beginConfirmedAt;
+    if (await this.database.isRunningQuery(this.grant.session, age, this.leftOfTtl / 2))
+      this.recordConfirmation(checkedAt);
     // The server has sent all rows of a stream and is idle, but the method is still reading them. So a renewal is sent behind the stream.
     else if (this.readAt !== undefined) void this.renew().catch(() => undefined);
   }
@@ -451,8 +456,8 @@ export class LockSession implements ConnectionGuard {
     this.ttl = ttl;
   }
 
-  private heard(sentAt: number): void {
-    this.heardAt = Math.max(this.heardAt, sentAt);
+  private recordConfirmation(sentAt: number): void {
+    this.confirmedAt = Math.max(this.confirmedAt, sentAt);
   }
 
   private get isBehindStream(): boolean {
@@ -460,7 +465,7 @@ export class LockSession implements ConnectionGuard {
   }
 
   private get silence(): number {
-    return performance.now() - this.heardAt;
+    return performance.now() - this.confirmedAt;
   }
 
   private get leftOfTtl(): number {

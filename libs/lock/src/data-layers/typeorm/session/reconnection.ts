@@ -2,7 +2,7 @@ import { hasCode } from '../../../sql/failures.js';
 import { hasRows } from '../../../sql/script.js';
 import { POLL_INTERVAL_MS, type PooledConnection } from '../pool/pooled-connection.js';
 import type { LockDatabase } from './lock-database.js';
-import { AnswerTimeout, pause, type WaitLimit } from '../internals/wait-limit.js';
+import { ResponseTimeout, pause, type WaitLimit } from '../internals/wait-limit.js';
 import { poolSizeOf } from '../internals/pools.js';
 import { listenToLogins } from '../internals/private-members.js';
 
@@ -50,9 +50,9 @@ export class Reconnection {
     const mayRetry =
       (loginTimes.get(connection.driverConnection as object) ?? -Infinity) < this.since &&
       this.dropped < poolSizeOf(database.record.dataSource) &&
-      wait.leftToReach > 0 &&
+      wait.leftToReachDatabase > 0 &&
       // A silent server gets no second try.
-      !(error instanceof AnswerTimeout) &&
+      !(error instanceof ResponseTimeout) &&
       database.dialect.failureOf(error) === 'unavailable';
     if (mayRetry && READ_ONLY.some((code) => hasCode(error, code)))
       connection.destroy('the server is read-only');
@@ -73,12 +73,12 @@ export class Reconnection {
     // An error from the server is ignored, because the session may have ended by itself in the meantime.
     const end = (): Promise<boolean> =>
       connection
-        .run(dialect.oversight.endOrphan(orphan), wait.leftToReach, wait)
+        .run(dialect.oversight.endOrphan(orphan), wait.leftToReachDatabase, wait)
         .then(hasRows, (error: unknown) => {
           if (dialect.isRefusal(error)) return false;
           throw error;
         });
-    while ((await end()) && wait.leftToReach > 0) await pause(POLL_INTERVAL_MS, wait);
+    while ((await end()) && wait.leftToReachDatabase > 0) await pause(POLL_INTERVAL_MS, wait);
     this.orphan = undefined;
   }
 }

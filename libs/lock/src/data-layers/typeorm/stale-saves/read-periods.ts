@@ -18,7 +18,7 @@ export class ReadPeriods {
   /** Starts tracking a transaction. Returns undefined if this version of the driver doesn't let the library see its statements. */
   static of(transaction: Transaction, connection: object): ReadPeriods | undefined {
     const periods = new ReadPeriods();
-    const stopListening = listenToStatements(connection, (sql) => periods.note(sql));
+    const stopListening = listenToStatements(connection, (sql) => periods.record(sql));
     if (stopListening === undefined) return undefined;
     transaction.onEnd(stopListening);
     return periods;
@@ -33,7 +33,7 @@ export class ReadPeriods {
     this.reads = new Set();
   }
 
-  private note(sql: string): void {
+  private record(sql: string): void {
     if (isPlainRead(sql)) this.reads.add(namesIn(sql, 'mysql'));
     else if (!changesNothing(sql)) this.endCurrent();
   }
@@ -66,14 +66,14 @@ const RENEWAL = /^SET (?:@distributed_lock_idle = [^;]*, )?SESSION \w+_timeout =
 export async function mayHaveWritten(
   period: ReadPeriod,
   transaction: Transaction,
-  ask: (sql: string) => Promise<unknown>,
+  query: (sql: string) => Promise<unknown>,
 ): Promise<boolean> {
   const names = [...period].join(' ');
   if (mayCall(names, await transaction.askFunctions())) return true;
   // Any name in the SQL may be that of another database. The query lists those names, because without a condition on `table_schema`,
   // MariaDB would open every table of the server.
   const databases = [...new Set(names.match(/\w+/g))].map((name) => `'${name}'`);
-  const views = await ask(
+  const views = await query(
     `SELECT table_name AS name FROM information_schema.views WHERE table_schema IN (${['DATABASE()', ...databases].join(', ')})`,
   );
   return rowsOf(views).some((view) => mayRead(names, String(view['name'])));

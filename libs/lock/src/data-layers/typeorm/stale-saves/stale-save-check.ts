@@ -101,10 +101,10 @@ export class StaleSaveCheck {
   ): Promise<Answer> {
     const period = this.periods.current;
     const mayUseCache = !isInsideLock();
-    const answer = await run();
-    if (mayUseCache || !readsWholeRows(builder)) return answer;
-    for (const entity of answer.entities) this.loadedIn.set(entity, period);
-    return answer;
+    const response = await run();
+    if (mayUseCache || !readsWholeRows(builder)) return response;
+    for (const entity of response.entities) this.loadedIn.set(entity, period);
+    return response;
   }
 
   noteLoad(metadata: EntityMetadata, entities: readonly object[]): void {
@@ -120,10 +120,10 @@ export class StaleSaveCheck {
     if (entity === undefined || this.loadedIn.get(entity) !== period) return;
     if (this.staleColumnsOf(event).length === 0) return;
     // The application's hooks run first, because a subscriber may copy the newer value into the entity.
-    const judging = Promise.all(promises).then(() => this.judge(event, period));
+    const checking = Promise.all(promises).then(() => this.rejectIfStale(event, period));
     // If the hook of a later entity throws synchronously, TypeORM never awaits this promise. Its rejection would then be unhandled.
-    judging.catch(() => undefined);
-    promises.push(judging);
+    checking.catch(() => undefined);
+    promises.push(checking);
   }
 
   private staleColumnsOf([, , entity, reloaded, written = []]: UpdateEvent): readonly Column[] {
@@ -136,14 +136,14 @@ export class StaleSaveCheck {
    * Fails the whole call if the update is certainly stale. Throwing is not enough, because a method that catches the error would then
    * succeed without its edit.
    */
-  private async judge(event: UpdateEvent, period: ReadPeriod): Promise<void> {
+  private async rejectIfStale(event: UpdateEvent, period: ReadPeriod): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;
     const isCertain = await this.isCertain(period).catch(() => false);
     // The columns are compared again, because parallel code may have changed the entity during the queries of `isCertain`.
     const stale = this.staleColumnsOf(event);
     if (!isCertain || stale.length === 0) return;
     const { transaction } = this.link;
-    const refusal = staleSave(event[1].name, stale, transaction.firstKey);
+    const refusal = staleSaveError(event[1].name, stale, transaction.firstKey);
     transaction.fail(refusal);
     throw refusal;
   }
@@ -155,9 +155,10 @@ export class StaleSaveCheck {
   private async isCertain(period: ReadPeriod): Promise<boolean> {
     const { link } = this;
     const { source, transaction } = link;
-    const ask = (sql: string): Promise<unknown> => transaction.sendFirst(() => link.send(sql));
-    const isolation = knownIsolationOf(source) ?? (source.defaultIsolation = await ask(ASK_ISOLATION.mysql));
-    return keepsSnapshot(isolation, 'mysql') && !(await mayHaveWritten(period, transaction, ask));
+    const query = (sql: string): Promise<unknown> => transaction.sendFirst(() => link.send(sql));
+    const isolation =
+      knownIsolationOf(source) ?? (source.defaultIsolation = await query(ASK_ISOLATION.mysql));
+    return keepsSnapshot(isolation, 'mysql') && !(await mayHaveWritten(period, transaction, query));
   }
 }
 
@@ -166,7 +167,7 @@ function knownIsolationOf({ dataSource, defaultIsolation }: DataSourceRecord): u
   return dataSource.options.isolationLevel ?? defaultIsolation;
 }
 
-function staleSave(
+function staleSaveError(
   entity: string,
   stale: readonly Column[],
   key: string | undefined,

@@ -12,5 +12,5 @@ export interface TableDatabase {
   /** Runs statements on a connection of their own. */
   run(statements: Statements): Promise<readonly StatementResult[]>;
   /** Like {@link run}, but also works while the pool is full. `limit` is the time to reach the database, in milliseconds. */
-  ask(statements: Statements, limit: number): Promise<readonly StatementResult[]>;
+  runOnPoolOrSpare(statements: Statements, limit: number): Promise<readonly StatementResult[]>;
 }
