@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto';
 import { createLocks, type LockInstrumentation, type LockRequest, type Locks } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
-import { strategiesAhead } from '../../libs/lock/src/contracts/internal/prefetching-strategy';
+import { prefetchingStrategies } from '../../libs/lock/src/contracts/internal/prefetching-strategy';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 
@@ -29,7 +29,7 @@ async function start(
     redis.acquire = async (request: LockRequest) =>
       (await Promise.all([acquire(request), onRequest(request.key)]))[0];
     // A strategy with a replaced `acquire` would take no keys ahead.
-    strategiesAhead.set(redis, redis.acquire);
+    prefetchingStrategies.set(redis, redis.acquire);
     return redis;
   };
   locks = await createLocks({

@@ -57,7 +57,7 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
 
   if (isPostgres)
     it('has a cancellation that spares a session with any other wait, such as for a replica', async () => {
-      const { oversight } = new LockDatabase(contextOf(bench.dataSource)).dialect;
+      const { adminStatements: oversight } = new LockDatabase(contextOf(bench.dataSource)).dialect;
       const sleeper = outcome(bench.dataSource.query(`${tagComment('spared')} SELECT pg_sleep(600)`));
       const asleep = "FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
       await eventually(

@@ -19,7 +19,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'without one, refuses a write in a transaction that nestjs-cls has begun by hand',
-    ['data-layers/knex/watch', 'begunByHand.set(tx, own);', ''],
+    ['data-layers/knex/watch', 'manualTransactionsByHandle.set(tx, own);', ''],
     {
       file: 'test/orms/failed-commits.guard.spec.ts',
       within: 'with nestjs-cls and Knex by hand',

@@ -15,7 +15,7 @@ import { typeormLock } from '../../libs/lock/src/entries/typeorm';
 import { LockModule } from '../../libs/lock/src/nest/module/lock.module';
 import { memoryLock } from '../../libs/lock/src/stores/memory/index';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
-import { headlineOf, UNCHECKED } from '../../libs/lock/src/observe/watch/model/formatting';
+import { headlineOf, UNCHECKED_HEADLINE } from '../../libs/lock/src/observe/watch/model/formatting';
 
 const LONG = { ttl: 6_000_000, waitTime: 6_000_000 };
 const CALM = 'Nothing is stuck.';
@@ -83,7 +83,7 @@ async function expectHeadline({ watch }: Server, expected: string, processes = 1
     const overview = await watch.overview('none');
     if (overview.processes !== processes) return false;
     const { answer } = headlineOf(overview);
-    expect([expected, UNCHECKED]).toContain(answer);
+    expect([expected, UNCHECKED_HEADLINE]).toContain(answer);
     if (answer === CALM) expect(overview.moreHeld).toBe(0);
     return answer === expected;
   });
@@ -126,7 +126,7 @@ describe('the page after refused double clicks', () => {
 
   it.each([
     [1_000, 'cart:hung is stuck.'],
-    [2_000, UNCHECKED],
+    [2_000, UNCHECKED_HEADLINE],
   ])('gives no all-clear for a hung holder in memory before %i users', async (users, headline) => {
     const only = await server(memoryLock());
     await only.locks.acquire('cart:hung', LONG);
@@ -184,7 +184,7 @@ describe('the page after refused double clicks', () => {
   it('gives no all-clear for a minute after it has forgotten a refusal', async () => {
     const servers = await several(1);
     await clickTwice(servers, 2_000, { atOnce: 2_000 });
-    await expectHeadline(servers[0], UNCHECKED);
+    await expectHeadline(servers[0], UNCHECKED_HEADLINE);
     stopClock(60_000);
     await expectAllClear(servers);
   });

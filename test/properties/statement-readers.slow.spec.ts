@@ -7,7 +7,7 @@ import { mayChangeSettings } from '../../libs/lock/src/sql/connection-settings';
 import { mayAssignVariable } from '../../libs/lock/src/sql/mysql-family/user-variables';
 import { mayChangeSession } from '../../libs/lock/src/sql/session-changes';
 import {
-  answersRows,
+  returnsRows,
   endingStatementOf,
   functionsCalledBy,
   isRead,
@@ -100,7 +100,7 @@ describe('a generated statement', () => {
         const classOf = (text: string) => [
           isRead(text),
           effectOf(text, family),
-          answersRows(text, family),
+          returnsRows(text, family),
           endingStatementOf(text, family),
         ];
         expect(classOf(sql)).toEqual(classOf(bare));

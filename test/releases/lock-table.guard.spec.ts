@@ -18,7 +18,7 @@ import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
 import { MARIADB } from '../../libs/lock/src/sql/mariadb/mariadb';
 import { MYSQL } from '../../libs/lock/src/sql/mysql/mysql';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
-import { play } from '../../libs/lock/src/sql/script';
+import { runStatements } from '../../libs/lock/src/sql/script';
 import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';
 import { requireServer } from '../support/servers/server-package';
@@ -310,10 +310,13 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       await open()
     ).transaction(async (manager) => {
       const run = async (text: string) => [{ command: '', rows: await manager.query<Row[]>(text) }];
-      await play(database.fence(lockTableIn(database), fenceOf({ key: '재:1', token: 1 }), 10_000, false), {
-        run,
-        runAside: run,
-      });
+      await runStatements(
+        database.fence(lockTableIn(database), fenceOf({ key: '재:1', token: 1 }), 10_000, false),
+        {
+          run,
+          runAside: run,
+        },
+      );
     });
     expect(await rowsOf(url)).toMatchObject([{ name: '%EC%9E%AC:1' }]);
   });

@@ -2,7 +2,7 @@
 import { Client } from 'pg';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { TransactionSource } from '../../libs/lock/src/transactions/state/transaction-source';
-import { askTenantCatalog } from '../../libs/lock/src/sql/tenant-catalog';
+import { queryTenantCatalog } from '../../libs/lock/src/sql/tenant-catalog';
 
 let server: SharedServer;
 let client: Client;
@@ -23,7 +23,7 @@ const sender =
   (change = (question: string) => question) =>
   (sql: string) =>
     client.query(sql.includes('regexp_matches') ? change(sql) : sql);
-const ask = (change?: (question: string) => string) => askTenantCatalog('postgres', sender(change));
+const ask = (change?: (question: string) => string) => queryTenantCatalog('postgres', sender(change));
 const also = (work: string) => (question: string) =>
   `${question} UNION SELECT 'function', '', (${work})::text`;
 

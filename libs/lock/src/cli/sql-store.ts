@@ -1,7 +1,7 @@
 import { LockUnavailableError } from '../contracts/lock-error.js';
 import type { PostedNotice } from '../contracts/trouble-notices.js';
 import { isTableError } from '../contracts/internal/table-errors.js';
-import { postersOf, stateFrom } from '../observe/watch/trouble-notices.js';
+import { parseNotices, lockStateFromNotices } from '../observe/watch/trouble-notices.js';
 import { errorText } from '../sql/failures.js';
 import { NoticeTable } from '../sql/notice-table.js';
 import type { PurgedDatabase } from '../sql/table-purge.js';
@@ -62,11 +62,11 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     notices: { read: async () => [...(await notices.read()), ...(await readLeaseNotices())] },
     list: (wanted) => orElse(list?.(wanted), []),
     async inspect(key) {
-      const noticed = stateFrom(postersOf(await notices.read()), key);
+      const noticed = lockStateFromNotices(parseNotices(await notices.read()), key);
       if (noticed.waiters.length + noticed.holders.length > 0) return noticed;
       const stored = await orElse(inspect(key), noticed);
       // The row of a lease names one waiter at most.
-      const { waiters } = stateFrom(postersOf(await readLeaseNotices()), key);
+      const { waiters } = lockStateFromNotices(parseNotices(await readLeaseNotices()), key);
       return waiters.length > 0 ? { ...stored, waiters } : stored;
     },
     forceRelease: async (key, token) =>

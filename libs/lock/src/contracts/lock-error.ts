@@ -120,13 +120,13 @@ const USUAL_ADVICE =
 const GRACE_ADVICE = `No new call gets the lock until this grace period ends by itself. Try again later, or ${RAISE_WAIT_TIME}.`;
 
 /** The cure for calls that take their keys in opposite orders. */
-export const ONE_ORDER = 'lock all keys in the outer call, as an array';
+export const LOCK_ALL_KEYS_ADVICE = 'lock all keys in the outer call, as an array';
 
 /**
  * Corrects the waiting time in an error. A strategy knows only its own part of a call's wait, such as the wait for the last of several
  * keys.
  */
-export function tellWholeWait(error: LockBusyError, waited: number): void {
+export function setTotalWait(error: LockBusyError, waited: number): void {
   if (!(waited > error.waited)) return;
   const [part, whole] = [error.waited, waited].map((time) => `(waited ${Math.round(time)} ms`);
   Object.assign(error, {
@@ -186,7 +186,7 @@ export class LockLostError extends LockError {
   ) {
     const { key, isRolledBack = false, remedy } = context;
     const advice = adviceOnLoss(String(reason), isRolledBack, remedy);
-    const failure = isByQuery(reason)
+    const failure = isCausedByQuery(reason)
       ? `The call with the lock on "${key}" failed`
       : `The lock on "${key}" was lost`;
     super(`${failure}: ${reason}. ${advice}`, context);
@@ -247,7 +247,8 @@ const KEEP_LATER_QUERY =
 /** What the message of a {@link LockLostError} says after its reason: what is stored, then the usual cure, then the rare one. */
 function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | undefined): string {
   // After a failed query, the method may want to record the failure. After a lost lock, it must not write at all.
-  const wayOut = isByQuery(reason) && reason.includes(LATER_QUERY_REFUSED) ? ` ${KEEP_LATER_QUERY}` : '';
+  const wayOut =
+    isCausedByQuery(reason) && reason.includes(LATER_QUERY_REFUSED) ? ` ${KEEP_LATER_QUERY}` : '';
   const outcome = isRolledBack
     ? "The call's transaction was rolled back"
     : 'The work may be done, wholly or in part';
@@ -258,7 +259,8 @@ function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | un
     ? 'so you can retry the call. A retry repeats any work outside the transaction, such as a mail.'
     : "so don't retry blindly: check first what is stored.";
   const prevention = PREVENTIONS.find(([start]) => reason.startsWith(start))?.[1];
-  const mayLackTransaction = !isRolledBack && !isByQuery(reason) && !reason.startsWith(BROKEN_TRANSACTION);
+  const mayLackTransaction =
+    !isRolledBack && !isCausedByQuery(reason) && !reason.startsWith(BROKEN_TRANSACTION);
   return (
     [`${outcome}, ${retry}`, prevention, mayLackTransaction && ADD_TRANSACTION].filter(Boolean).join(' ') +
     wayOut
@@ -266,7 +268,7 @@ function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | un
 }
 
 /** Whether this `reason` of a {@link LockLostError} is that of a failed query or a deadlock. */
-export function isByQuery(reason: string): boolean {
+export function isCausedByQuery(reason: string): boolean {
   return [FAILED_QUERY, DEADLOCKED_QUERY].some((start) => String(reason).startsWith(start));
 }
 

@@ -14,7 +14,7 @@ const FUNCTIONS_QUERY: Readonly<Record<SqlFamily, string>> = {
 };
 
 /** The names of the application's functions that may write. */
-export async function askFunctions(
+export async function queryFunctions(
   family: SqlFamily,
   send: (sql: string) => Promise<unknown>,
 ): Promise<readonly string[]> {
@@ -25,13 +25,13 @@ export async function askFunctions(
  * Like {@link queryFunctions}, but undefined if the role may not list the functions. The privilege is checked first, because a rejected
  * query would abort a transaction of PostgreSQL.
  */
-export async function askFunctionsIfAllowed(
-  ...[family, send]: Parameters<typeof askFunctions>
+export async function queryFunctionsIfAllowed(
+  ...[family, send]: Parameters<typeof queryFunctions>
 ): Promise<readonly string[] | undefined> {
   const query = async (): Promise<readonly string[] | undefined> =>
     family === 'postgres' && rowsOf(await send(IS_ALLOWED)).length === 0
       ? undefined
-      : askFunctions(family, send);
+      : queryFunctions(family, send);
   return query().catch(() => undefined);
 }
 

@@ -52,7 +52,7 @@ export class TransactionCoordinator implements Coordinator {
     return enterAll(givenTo(call, isTransactional), placed);
   }
 
-  carriedBy(values: readonly unknown[]): object | undefined {
+  findTransactionByHandle(values: readonly unknown[]): object | undefined {
     return findHandleTarget(values)?.transaction;
   }
 

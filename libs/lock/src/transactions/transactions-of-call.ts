@@ -62,7 +62,7 @@ export class TransactionsOfCall implements CallTransactions {
       return error.isRolledBack || !this.isRolledBack ? error : rolledBack(error);
     for (const [{ ending, failure }, level] of this.levels) {
       if (failure instanceof LockLostError && isCopyOfLoss(error)) return this.explain(failure);
-      const loss = ending.isUndone(level) ? ending.explainRefusal(error, this.call.keys[0]) : undefined;
+      const loss = ending.isUndone(level) ? ending.explainAbortedError(error, this.call.keys[0]) : undefined;
       if (loss !== undefined) return loss;
     }
     return error;

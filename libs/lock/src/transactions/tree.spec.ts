@@ -220,7 +220,7 @@ describe('a transaction', () => {
       );
     const commitAfter = (start: () => unknown) =>
       inVirtualTime(
-        transaction.ending.around(
+        transaction.ending.runInCallback(
           (work: () => Promise<void>) => work(),
           async () => void start(),
         ),

@@ -1,5 +1,5 @@
 /** Allows one warning per topic in each interval. Use few topics, such as the names of methods, because every topic stays in memory. */
-export class Throttle {
+export class LogThrottle {
   private readonly quietUntil = new Map<string, number>();
 
   /** @param interval - milliseconds */

@@ -30,7 +30,7 @@ const canonicalClients = new WeakMap<object, object>();
  *
  * @param part - a property of the client whose value no other client shares, such as its pool
  */
-export function firstFormOf<T extends object>(client: T, part: keyof T): T {
+export function canonicalClientOf<T extends object>(client: T, part: keyof T): T {
   const key = ownValue(client, part);
   if (typeof key !== 'object' || key === null) return client;
   const first = canonicalClients.getOrInsert(key, client) as T;

@@ -46,7 +46,7 @@ export function metadataOf(factory: LockStrategyFactory): FactoryMetadata {
 const names = processGlobal('strategy-names', () => new WeakMap<LockStrategy, string>());
 
 /** Records the name under which users know a strategy, such as `sqlLock()`, and returns the strategy. */
-export function named<Strategy extends LockStrategy>(name: string, strategy: Strategy): Strategy {
+export function withStrategyName<Strategy extends LockStrategy>(name: string, strategy: Strategy): Strategy {
   names.set(strategy, name);
   return strategy;
 }

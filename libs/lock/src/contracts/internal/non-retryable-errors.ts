@@ -7,11 +7,11 @@ import { processGlobal } from '../../utils/process-global.js';
 
 const nonRetryableErrors = processGlobal('final-refusals', () => new WeakSet<object>());
 
-export function asFinalRefusal(error: LockError): LockError {
+export function markNonRetryable(error: LockError): LockError {
   nonRetryableErrors.add(error);
   return error;
 }
 
-export function isFinalRefusal(error: unknown): boolean {
+export function isNonRetryable(error: unknown): boolean {
   return nonRetryableErrors.has(error as object);
 }

@@ -10,7 +10,7 @@ export interface RunningLock {
 /** The name of the method below. It is a symbol, so that it can't collide with a member of a custom instrumentation. */
 export const OBSERVE = Symbol.for('nestjs-distributed-lock:observe');
 
-export interface Observer extends LockInstrumentation {
+export interface LockObserver extends LockInstrumentation {
   /** Called once, with a live view of the locks that the application's calls hold or wait for. Gauges can read the view at any time. */
   [OBSERVE]?(locks: Iterable<RunningLock>): void;
 }

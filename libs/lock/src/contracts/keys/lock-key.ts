@@ -68,7 +68,7 @@ const MISSING_VALUES = new Set(['', 'undefined', 'null', 'NaN', '[object Object]
  * Finds the first segment that stands for a missing value, such as `undefined`. Two colons in a row are no empty segment, because an IPv6
  * address has them.
  */
-export function forgottenSegmentOf(key: string): string | undefined {
+export function missingValueSegmentOf(key: string): string | undefined {
   return key
     .replace(/^::|::$/g, '')
     .split(/:+/)

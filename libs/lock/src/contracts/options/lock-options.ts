@@ -1,12 +1,12 @@
 /** The options of a lock: their types, their defaults, and the checks of their values. */
-import { LONGEST_TIMER } from '../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../utils/with-timeout.js';
 import { LockConfigurationError, LockError, type LockBusyError } from '../lock-error.js';
 import type { OptionNames } from './known-options.js';
 import {
-  fromText,
+  parseSettings,
   isUnset,
   unquoted,
-  valueOf,
+  parseSetting,
   withGettersOf,
   type SettingKinds,
   type Settings,
@@ -189,7 +189,7 @@ export function transactionOf(
   { isDataSource }: ApplicationDefaults = {},
 ): LockOptions['transaction'] {
   if (typeof given !== 'string') return given;
-  const read = valueOf(given, 'boolean');
+  const read = parseSetting(given, 'boolean');
   return typeof read === 'boolean' && !isDataSource?.(given) ? read : given;
 }
 
@@ -211,7 +211,7 @@ export function readLockOptions<Options extends LockOptions>(
   where: string,
   listed: OptionList = LOCK_OPTIONS,
 ): Options {
-  let options = fromText<LockOptions>(settings, KINDS);
+  let options = parseSettings<LockOptions>(settings, KINDS);
   if (typeof options?.transaction === 'string') {
     const transaction = readTransaction(options.transaction, where);
     if (transaction !== options.transaction) options = withGettersOf(options, { ...options, transaction });
@@ -321,14 +321,14 @@ const DEFAULTS: OptionNames<LockDefaults> = {
 };
 
 /** The options that `@ExclusiveJob` shares with `@DistributedLock` and `LockService.run`. */
-export const WORK_OPTIONS: OptionNames<Omit<LockOptions, 'whenBusy' | 'limit' | 'shared'>> = {
+export const COMMON_OPTIONS: OptionNames<Omit<LockOptions, 'whenBusy' | 'limit' | 'shared'>> = {
   ...DEFAULTS,
   strategy: true,
   noRollbackFor: true,
 };
 
 export const LOCK_OPTIONS: OptionNames<LockOptions> = {
-  ...WORK_OPTIONS,
+  ...COMMON_OPTIONS,
   whenBusy: true,
   limit: true,
   shared: true,
@@ -421,7 +421,7 @@ export function checkDuration(
   where: string,
   name: string,
   value: unknown,
-  { least = 0, most = LONGEST_TIMER, infinite }: DurationLimits = {},
+  { least = 0, most = MAX_TIMER_MS, infinite }: DurationLimits = {},
 ): void {
   if (infinite && value === Infinity) return;
   if (typeof value === 'number' && value >= least && value <= most) return;
@@ -436,7 +436,7 @@ export function checkDuration(
 
 /** {@link checkDuration} for a single value that may be text. */
 export function readDuration(where: string, name: string, typed: number | string): number {
-  const value = valueOf(typed, 'duration') ?? typed;
+  const value = parseSetting(typed, 'duration') ?? typed;
   checkDuration(where, name, value);
   return value as number;
 }

@@ -8,7 +8,7 @@
  */
 import { Logger } from '../../utils/logger.js';
 import { maskSettings } from '../../utils/secrets.js';
-import { valueOf } from './settings.js';
+import { parseSetting } from './settings.js';
 
 /** Durations that are rarely meant to be shorter than a second. */
 const LONG_DURATIONS = [
@@ -33,7 +33,7 @@ const USUAL_MILLISECONDS = [50, 100, 200];
  * @param long - the durations that are also checked as numbers. Code may well mean a short time for the others, so only their text
  *   is checked, which comes from the environment.
  */
-export function missingUnits(
+export function missingUnitWarnings(
   where: string,
   written: object = {},
   long: readonly string[] = LONG_DURATIONS,
@@ -41,7 +41,7 @@ export function missingUnits(
   const options = written as Readonly<Record<string, unknown>>;
   const checked = DURATIONS.filter((option) => typeof options[option] === 'string' || long.includes(option));
   return checked.flatMap((option) => {
-    const value = Number(valueOf(options[option], 'number'));
+    const value = Number(parseSetting(options[option], 'number'));
     const isHoursInSeconds = value > 0 && value <= 86_400 && value % 3_600 === 0;
     const isSuspicious = isHoursInSeconds || (value % 250 !== 0 && (value < 1_000 || value % 60 === 0));
     const isUsual = USUAL_MILLISECONDS.includes(value) && !/^(holdAt|catchUp)/.test(option);
@@ -55,7 +55,10 @@ export function missingUnits(
  *
  * @param names - by option: a name, or a list of them
  */
-export function strayQuotes(where: string, names: Readonly<Record<string, unknown>>): readonly string[] {
+export function strayQuoteWarnings(
+  where: string,
+  names: Readonly<Record<string, unknown>>,
+): readonly string[] {
   return Object.entries(names).flatMap(([option, given]) =>
     [given]
       .flat()

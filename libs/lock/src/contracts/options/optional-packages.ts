@@ -38,7 +38,7 @@ export function exportOf(namespace: object, name: string): unknown {
  * @param user - what needs the package: `redisLock()`
  * @param fault - what was found: `the installed one has no metrics`
  */
-export function unfitPackage(
+export function unsupportedPackageError(
   user: string,
   name: OptionalPackage,
   fault: string,

@@ -1,4 +1,4 @@
-import { fromText, valueOf } from './settings.js';
+import { parseSettings, parseSetting } from './settings.js';
 
 describe('settings as text', () => {
   it.each([
@@ -15,12 +15,12 @@ describe('settings as text', () => {
     ['2d', 172_800_000],
     ['Infinity', Infinity],
   ])('reads the duration %j', (text, milliseconds) => {
-    expect(valueOf(text, 'duration')).toBe(milliseconds);
+    expect(parseSetting(text, 'duration')).toBe(milliseconds);
   });
 
   it.each(['5.000', '5,000', '5.000ms', '1,5s', '-5', '5 weeks', '5s3', 's', '0x10', '1e3'])(
     'leaves %j to the check of the option',
-    (text) => expect(valueOf(text, 'duration')).toBe(text),
+    (text) => expect(parseSetting(text, 'duration')).toBe(text),
   );
 
   it.each([
@@ -31,19 +31,19 @@ describe('settings as text', () => {
     ['true ', true],
     ['1', true],
     ['maybe', 'maybe'],
-  ])('reads the switch %j', (text, value) => expect(valueOf(text, 'boolean')).toBe(value));
+  ])('reads the switch %j', (text, value) => expect(parseSetting(text, 'boolean')).toBe(value));
 
   it.each([
     ['stock', ['stock']],
     ['stock, order,', ['stock', 'order']],
     ['"stock,order"', ['stock', 'order']],
     ['"stock", "order"', ['stock', 'order']],
-  ])('reads the list %j', (text, list) => expect(valueOf(text, 'list')).toEqual(list));
+  ])('reads the list %j', (text, list) => expect(parseSetting(text, 'list')).toEqual(list));
 
   it('reads only the named options, and leaves the given object alone', () => {
     const given = Object.freeze({ ttl: '1s', limit: 2, prefix: '5' });
 
-    expect(fromText(given, { ttl: 'duration', limit: 'number' })).toEqual({
+    expect(parseSettings(given, { ttl: 'duration', limit: 'number' })).toEqual({
       ttl: 1_000,
       limit: 2,
       prefix: '5',

@@ -1,6 +1,6 @@
 /**
  * Options as people type them. The environment has only text, so a duration, number, switch or list may be a string.
- * `fromText` reads what is unambiguous. It leaves the rest as it is, so that the check of each option refuses it by name.
+ * `parseSettings` reads what is unambiguous. It leaves the rest as it is, so that the check of each option refuses it by name.
  *
  * An empty text is unset, as `WAIT_TIME=` in a `.env` file is. Addresses, names, prefixes and passwords have no kind here, because
  * their defaults would lock in another place. So an empty `prefix` or password stays empty, and an empty `transaction`, `batch`,
@@ -57,7 +57,7 @@ const READERS = {
 };
 
 /** Parses the options that were given as text. Returns the same object if nothing had to be parsed, or if the options are no object. */
-export function fromText<Options extends object>(
+export function parseSettings<Options extends object>(
   options: Settings<Options>,
   kinds: SettingKinds<Options>,
 ): Options {
@@ -66,7 +66,7 @@ export function fromText<Options extends object>(
   for (const name in kinds) {
     const value = read[name];
     if (typeof value !== 'string') continue;
-    const meant = valueOf(value, kinds[name] ?? 'number');
+    const meant = parseSetting(value, kinds[name] ?? 'number');
     if (meant !== value) read = withGettersOf(read, { ...read, [name]: meant });
   }
   return read as Options;
@@ -83,8 +83,8 @@ export function withGettersOf<Options extends object>(given: Options, copy: obje
   return Object.setPrototypeOf(copy, inherited) as Options;
 }
 
-/** {@link fromText} for a single value. */
-export function valueOf(value: unknown, kind: Kind): unknown {
+/** {@link parseSettings} for a single value. */
+export function parseSetting(value: unknown, kind: Kind): unknown {
   if (typeof value !== 'string') return value;
   const text = unquoted(value);
   if (text === '') return undefined;
@@ -102,8 +102,8 @@ export function isUnset(value: unknown): boolean {
  * returned as it is.
  */
 export function tlsOf(value: unknown): unknown {
-  if (typeof value !== 'object' || value === null) return valueOf(value, 'boolean') ?? value;
-  return fromText<{ rejectUnauthorized?: boolean }>(value, { rejectUnauthorized: 'boolean' });
+  if (typeof value !== 'object' || value === null) return parseSetting(value, 'boolean') ?? value;
+  return parseSettings<{ rejectUnauthorized?: boolean }>(value, { rejectUnauthorized: 'boolean' });
 }
 
 /** Removes the spaces and the pair of quotes that `docker run --env-file` and other tools leave around a value. */

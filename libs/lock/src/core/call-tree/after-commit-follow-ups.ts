@@ -68,7 +68,7 @@ export class FollowUps {
   }
 
   /** Removes the follow-up that the running code is inside. Otherwise a callback that calls `app.close()` would wait for itself. */
-  excuseCaller(): void {
+  removeCurrent(): void {
     const own = running.getStore();
     if (own !== undefined) this.delete(own);
   }

@@ -31,7 +31,7 @@ export interface Frame {
    */
   readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
   /** True while a strategy acquires or releases a lock: see {@link runAsStoreRequest}. */
-  readonly isAskingStore?: boolean;
+  readonly isStoreRequest?: boolean;
 }
 
 /** Describes code that is waiting for other code in the same call tree, such as a nested call that waits for its turn at a key. */
@@ -165,7 +165,7 @@ export function enterFrame(frame: Frame): void {
  */
 export function runAsStoreRequest<T>(request: () => T): T {
   const frame = currentFrame();
-  return frame === undefined ? request() : frames.run({ ...frame, isAskingStore: true }, request);
+  return frame === undefined ? request() : frames.run({ ...frame, isStoreRequest: true }, request);
 }
 
 export function runInside<T>(node: TreeNode, work: () => T): T {

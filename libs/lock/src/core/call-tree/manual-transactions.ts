@@ -135,7 +135,11 @@ export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
  * Called when the running code begins a manual transaction. Adds the transaction's node to the async context of the rest of that code, and
  * of everything that the code starts.
  */
-export function enterManual(transaction: TransactionScope, source: object, isCertain: boolean): void {
+export function enterManualTransaction(
+  transaction: TransactionScope,
+  source: object,
+  isCertain: boolean,
+): void {
   const outer = activeFrame();
   const manualNode = new ManualTransactionNode(transaction, source, isCertain);
   queueMicrotask(() => (manualNode.isFresh = false));

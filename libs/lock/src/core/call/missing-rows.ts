@@ -5,7 +5,7 @@
 import { Logger } from '../../utils/logger.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { callsAround } from './holding-call.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 
 /** What a strategy adds to its `LockTargetNotFoundError`. */
 export interface MissingRow {
@@ -32,7 +32,7 @@ export function inPlaceOfLockError(error: Error): Error {
 }
 
 export class MissingRows {
-  private readonly once = new Throttle(Infinity);
+  private readonly once = new LogThrottle(Infinity);
 
   /** Returns the error to throw for a method that got no lock: the application's `notFound` error for a missing row, or else `error`. */
   errorFor(label: string, error: unknown): unknown {

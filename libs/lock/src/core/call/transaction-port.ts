@@ -48,7 +48,7 @@ export interface Coordinator {
     defaults?: LockDefaults,
   ): Promise<T>;
   /** The open transaction whose handle is one of the values. */
-  carriedBy(values: readonly unknown[]): object | undefined;
+  findTransactionByHandle(values: readonly unknown[]): object | undefined;
   /**
    * Takes a position in the queue for a pooled connection. Called before a call waits for its locks, so that the time spent waiting for the
    * locks also counts as waiting for a connection.

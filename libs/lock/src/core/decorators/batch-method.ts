@@ -5,7 +5,7 @@ import { inspect, types as kinds } from 'node:util';
 import { canEmptyContext } from '../../utils/empty-context.js';
 import type { BatchMethod, BatchPart } from '../call/call-spec.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { valueOf } from '../../contracts/options/settings.js';
+import { parseSetting } from '../../contracts/options/settings.js';
 import type { BatchOption } from './lock-decorator-types.js';
 import { parameterNames, parametersInClass } from './parameter-names.js';
 
@@ -47,7 +47,7 @@ export function batchMethodOf(
   // Only undefined switches batching off. An empty string throws below, because the method expects a list and would get one item.
   if (size === undefined) return undefined;
   const { label } = declared;
-  const maxItems = valueOf(size, 'number');
+  const maxItems = parseSetting(size, 'number');
   if (typeof maxItems !== 'number' || !Number.isSafeInteger(maxItems) || maxItems < 1) {
     throw new LockConfigurationError(
       `${label}: batch must be the most items of one run, a whole number from 1, got ${inspect(size)}.`,

@@ -1,8 +1,8 @@
 /** `@ExclusiveJob` locks a scheduled method, and stores the metadata by which `nest/schedules` runs each tick on one server. */
 import type { OptionNames } from '../../contracts/options/known-options.js';
-import { checkDuration, WORK_OPTIONS } from '../../contracts/options/lock-options.js';
+import { checkDuration, COMMON_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { isUnset, valueOf, type Settings } from '../../contracts/options/settings.js';
+import { isUnset, parseSetting, type Settings } from '../../contracts/options/settings.js';
 import { lockDecorator } from './distributed-lock.decorator.js';
 import { labelOf } from './method-wrapping.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
@@ -82,7 +82,7 @@ export function ExclusiveJob<Key extends LockKey>(
   };
 }
 
-const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...WORK_OPTIONS, oncePerTick: true, catchUp: true };
+const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...COMMON_OPTIONS, oncePerTick: true, catchUp: true };
 
 /**
  * The metadata that `@ExclusiveJob` stores on a method. `nest/schedules/method-jobs.ts` combines it with the method's schedule, whose
@@ -117,9 +117,9 @@ function ticksOf(
 ): DeclaredJob['ticks'] {
   if (isUnset(oncePerTick)) {
     if (!isUnset(catchUp)) return 'required';
-    return valueOf(holdAtLeast, 'duration') === 0 ? 'never' : 'if scheduled';
+    return parseSetting(holdAtLeast, 'duration') === 0 ? 'never' : 'if scheduled';
   }
-  const isOn = valueOf(oncePerTick, 'boolean');
+  const isOn = parseSetting(oncePerTick, 'boolean');
   if (typeof isOn === 'boolean') return isOn ? 'required' : 'never';
   throw new LockConfigurationError(
     `${label}: oncePerTick must be true or false, got ${JSON.stringify(oncePerTick)}.`,
@@ -135,14 +135,14 @@ function catchUpWindowOf(
   ticks: DeclaredJob['ticks'],
   whenUnavailable: unknown,
 ): number {
-  const window = valueOf(catchUp, 'duration');
+  const window = parseSetting(catchUp, 'duration');
   checkDuration(label, 'catchUp', window, { least: 1, most: MAX_CATCH_UP_MS });
   if (ticks === 'never') {
     throw new LockConfigurationError(
       `${label}: catchUp needs the ticks of the job. Remove oncePerTick: false.`,
     );
   }
-  if (valueOf(whenUnavailable, ['run']) === 'run') {
+  if (parseSetting(whenUnavailable, ['run']) === 'run') {
     throw new LockConfigurationError(
       `${label}: catchUp and whenUnavailable: 'run' contradict each other, because a tick that ran without its claim would run ` +
         'again. Drop one of them.',

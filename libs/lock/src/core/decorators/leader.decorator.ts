@@ -7,7 +7,7 @@ import {
 } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Settings } from '../../contracts/options/settings.js';
-import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
+import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import { runWithSimulatedLocks } from '../context/unlocked-test-calls.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../service/leader-election.js';
 import type { Lease } from '../call/lease.js';
@@ -89,7 +89,7 @@ export function Leader(key: string, settings: Settings<LeaderOptions> = {}): Lea
       );
     }
     checkKnownOptions(label, settings, OPTIONS, '');
-    logOptionWarnings(missingUnits(label, settings));
+    logOptionWarnings(missingUnitWarnings(label, settings));
     const { retryDelay, ...options } = settings;
     const methodKey = compileKey(key, { label, parameters: [] });
     addLeaderMethod(target, label, {

@@ -4,7 +4,7 @@ import { LockConfigurationError, LockKeyError } from '../../contracts/lock-error
 import {
   checkKey,
   escapeSegment,
-  forgottenSegmentOf,
+  missingValueSegmentOf,
   isOverlong,
   printable,
 } from '../../contracts/keys/lock-key.js';
@@ -109,7 +109,7 @@ function checkedKey(key: unknown, label: string): string {
         'not a string. It must return a key, or a list of keys, at once.',
     );
   }
-  const forgotten = isOverlong(key) ? undefined : forgottenSegmentOf(key);
+  const forgotten = isOverlong(key) ? undefined : missingValueSegmentOf(key);
   if (forgotten !== undefined) {
     throw new LockKeyError(
       `The key function of ${label} returned '${printable(key)}', where a segment is ${forgotten === '' ? 'empty' : forgotten}, ` +

@@ -9,7 +9,7 @@ import type { LockEvent } from '../../contracts/lock-events.js';
 import { OTHER_KEYS, resourceOf } from '../../contracts/keys/lock-key.js';
 import { MAX_REMEMBERED_CALLS } from '../../contracts/lock-list.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
-import { errorFacts, errorText } from './error-summary.js';
+import { summarizeError, errorText } from './error-summary.js';
 import type { HoldingCall, PoolWait } from '../call/holding-call.js';
 import type { KeyRequest } from '../call/call-spec.js';
 
@@ -20,7 +20,7 @@ export const STEPS = 90;
 export const FIFTEEN_MINUTES = STEP * STEPS;
 
 /** For this long, a call that was rejected because its lock was busy still counts as waiting for that lock. */
-export const RECENT = 60_000;
+export const RECENT_MS = 60_000;
 
 /**
  * The history has one row per key template. From this number of rows on, only the templates of decorated methods get a new row, and all
@@ -41,7 +41,7 @@ const MAX_LOSSES = 32;
 const MAX_FAILED_RUNS = 64;
 
 /** The label of every leader's locked call. It tells leaders apart from other calls, because they hold their lock as long as they can. */
-export const LEADER = 'LockService.lead';
+export const LEADER_LABEL = 'LockService.lead';
 
 /** How the run of a job has ended. `interrupted` means that the run lost its lock. */
 export type RunEnding = Exclude<JobOutcome, 'running'>;
@@ -67,7 +67,7 @@ export interface PastCall {
 
 /** What the history needs to know about one call's wait for and hold of one key. Times are by `performance.now()`. */
 interface TimedCall {
-  readonly facts: KeyRequest;
+  readonly keyRequest: KeyRequest;
   readonly template: TemplateHistory;
   readonly startedAt: number;
   readonly takenAt: number;
@@ -90,7 +90,7 @@ interface TemplateInfo {
 export class CallHistory {
   readonly templates = new Map<string, TemplateHistory>();
   readonly contended = new ContendedKeys();
-  readonly losses = new Ring<PastCall>(MAX_LOSSES);
+  readonly losses = new RingBuffer<PastCall>(MAX_LOSSES);
   /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
   /**
@@ -126,7 +126,7 @@ export class CallHistory {
   }
 
   ended(call: TimedCall, isLost: boolean, isForced = false): void {
-    const { takenAt, facts, template } = call;
+    const { takenAt, keyRequest: facts, template } = call;
     const { key } = facts.event;
     const label = facts.call.method ?? facts.event.label;
     const closedUntil = takenAt + facts.request.holdAtLeast;
@@ -139,7 +139,7 @@ export class CallHistory {
     const { failure, poolWait } = call.work ?? {};
     // A call may get its lock from one store, such as Redis, and then get no database connection for its transaction.
     if (failure?.error instanceof LockUnavailableError) this.count(failure.error, now);
-    const error = outcome && failure && errorText(errorFacts(failure.error));
+    const error = outcome && failure && errorText(summarizeError(failure.error));
     const run = { key, label, from: takenAt, to: now, closedUntil, outcome, error, poolWait };
     template.past.push(run);
     if (outcome === 'succeeded') template.lastSuccess = run;
@@ -148,23 +148,23 @@ export class CallHistory {
 
   turnedAway(call: TimedCall): void {
     const now = performance.now();
-    const { key, label } = call.facts.event;
+    const { key, label } = call.keyRequest.event;
     call.template.refused(call.startedAt, now);
     const contended = this.contended.of(call);
     contended.refused(call.startedAt, now);
-    const held = call.facts.request.waitTime > 0 ? call.held : undefined;
+    const held = call.keyRequest.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
     // Being rejected is no sign of trouble for a job, because another server may win each run. For other calls, the time of their own
     // `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
-    if (call.facts.call.options.whenBusy !== 'skip')
-      contended.extendRefusals(call.startedAt, call.facts.request.holdAtLeast, now);
+    if (call.keyRequest.call.options.whenBusy !== 'skip')
+      contended.extendRefusals(call.startedAt, call.keyRequest.request.holdAtLeast, now);
   }
 
   failed(call: TimedCall, error: LockUnavailableError): void {
     const now = performance.now();
     this.failures += 1;
-    if (this.outage === undefined || now - this.outage.to > RECENT)
+    if (this.outage === undefined || now - this.outage.to > RECENT_MS)
       this.outage = { from: now, to: now, calls: 0 };
     this.outage.to = now;
     this.outage.calls += 1;
@@ -190,7 +190,7 @@ export class CallHistory {
  * How a call with `whenBusy: 'skip'` has ended. If a call that is no job throws, such as a route that responds with 409, the error is just
  * the response to its caller and is in no log. So such a call has no outcome.
  */
-function outcomeOf({ work, facts }: TimedCall, isLost: boolean): RunEnding | undefined {
+function outcomeOf({ work, keyRequest: facts }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
   if (isLost) return 'interrupted';
   if (work.hasFailed !== true && work.failure === undefined) return 'succeeded';
@@ -230,7 +230,7 @@ export class Activity {
 
   /** How many calls got no lock in the last minute. */
   recentRefusals(now: number): number {
-    const steps = this.steps(now).turnedAway.slice(-RECENT / STEP);
+    const steps = this.steps(now).turnedAway.slice(-RECENT_MS / STEP);
     return steps.reduce((total, calls) => total + calls, 0);
   }
 
@@ -275,11 +275,11 @@ export class Activity {
 export class TemplateHistory extends Activity {
   readonly waits = new Durations();
   readonly holds = new Durations();
-  readonly past = new Ring<PastCall>(MAX_REMEMBERED_CALLS);
+  readonly past = new RingBuffer<PastCall>(MAX_REMEMBERED_CALLS);
   /** The recent times at which a job with this template was skipped. */
-  readonly skips = new Ring<PastCall>(MAX_REMEMBERED_CALLS);
+  readonly skips = new RingBuffer<PastCall>(MAX_REMEMBERED_CALLS);
   /** The runs of a job that failed or were interrupted. They are kept separately, because a frequent job soon pushes them out of `past`. */
-  readonly failedRuns = new Ring<PastCall>(MAX_FAILED_RUNS);
+  readonly failedRuns = new RingBuffer<PastCall>(MAX_FAILED_RUNS);
   lastSuccess: PastCall | undefined;
   /** The number of calls that currently hold a lock with this template. */
   holding = 0;
@@ -294,7 +294,7 @@ export class TemplateHistory extends Activity {
     super();
     this.limit = limitOf(request);
     this.isJob = call.options.whenBusy === 'skip';
-    this.isLed = event.label === LEADER;
+    this.isLed = event.label === LEADER_LABEL;
     this.label = event.label;
   }
 }
@@ -307,7 +307,7 @@ export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
 /** The statistics of one key that calls have had to wait for. */
 export class ContendedKey extends Activity {
   readonly template: string;
-  readonly turnedAway = new Ring<PastCall>(MAX_TURNED_AWAY);
+  readonly turnedAway = new RingBuffer<PastCall>(MAX_TURNED_AWAY);
   /** When a call of this process last released the key as its exclusive holder. Any current holder must have got the key since then. */
   freedAt = -Infinity;
   /** When a call of this process last released the key. */
@@ -345,7 +345,7 @@ export class ContendedKey extends Activity {
    * @param excused - milliseconds at the beginning of a new period that don't count
    */
   extendRefusals(startedAt: number, excused: number, now: number): void {
-    if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT) this.refusals.to = now;
+    if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT_MS) this.refusals.to = now;
     else this.refusals = { from: Math.max(startedAt, this.servedAt) + excused, to: now };
   }
 
@@ -355,7 +355,7 @@ export class ContendedKey extends Activity {
    */
   refusedFor(now: number): number {
     const { refusals } = this;
-    return refusals !== undefined && now - refusals.to < RECENT
+    return refusals !== undefined && now - refusals.to < RECENT_MS
       ? Math.max(0, refusals.to - refusals.from)
       : 0;
   }
@@ -376,7 +376,7 @@ export class ContendedKeys {
   }
 
   /** Returns the statistics of a call's key, creating them if needed, and marks the key as recently used. */
-  of({ facts: { event } }: TimedCall): ContendedKey {
+  of({ keyRequest: { event } }: TimedCall): ContendedKey {
     const known = this.latest.get(event.key);
     if (known !== undefined) return known;
     const key = this.earlier.get(event.key) ?? new ContendedKey(event);
@@ -398,7 +398,7 @@ export class ContendedKeys {
    * evict the only sign of a stuck key.
    */
   private stillRefused(): readonly [string, ContendedKey][] {
-    const since = performance.now() - RECENT;
+    const since = performance.now() - RECENT_MS;
     const keys = [...this.earlier].filter(
       ([key, { openRefusalAt }]) => openRefusalAt > since && !this.latest.has(key),
     );
@@ -409,7 +409,7 @@ export class ContendedKeys {
 }
 
 /** Keeps the last `size` items, and overwrites older ones. */
-export class Ring<T> {
+export class RingBuffer<T> {
   private readonly items: T[] = [];
   private place = 0;
 

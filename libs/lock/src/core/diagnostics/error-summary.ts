@@ -2,7 +2,7 @@
 import type { JobRun } from '../../contracts/job-record.js';
 
 /** Reduces a thrown value to its class name and error code, which is all that the record of a job stores about an error. */
-export function errorFacts(thrown: unknown): NonNullable<JobRun['error']> {
+export function summarizeError(thrown: unknown): NonNullable<JobRun['error']> {
   if (thrown === undefined || thrown === null) return { class: String(thrown) };
   try {
     const { constructor, code } = thrown as { constructor?: unknown; code?: unknown };

@@ -99,7 +99,7 @@ export class LockReporter implements HoldListener {
 }
 
 /** The event of a wait, with its key as the application has written it. */
-function typedEventOf({ facts }: TrackedLock, { key, typed }: CallKey): LockEvent {
+function typedEventOf({ keyRequest: facts }: TrackedLock, { key, typed }: CallKey): LockEvent {
   return typed === key ? facts.event : { ...facts.event, key: typed };
 }
 

@@ -11,7 +11,7 @@ import { isLost, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { RunningLock } from '../../contracts/internal/running-locks.js';
 import { heldKeys, type Frame } from '../call-tree/frames.js';
 import type { Hold } from '../call-tree/hold.js';
-import { CallHistory, LEADER, type TemplateHistory } from './call-history.js';
+import { CallHistory, LEADER_LABEL, type TemplateHistory } from './call-history.js';
 import type { HoldingCall } from '../call/holding-call.js';
 import type { KeyRequest } from '../call/call-spec.js';
 
@@ -39,7 +39,7 @@ export class TrackedLock {
   previous: TrackedLock | undefined;
 
   constructor(
-    readonly facts: KeyRequest,
+    readonly keyRequest: KeyRequest,
     readonly history: CallHistory,
     readonly template: TemplateHistory,
     readonly frame: Frame | undefined,
@@ -110,13 +110,13 @@ export class AcquiredLocks {
 
   add(holder: TrackedLock): void {
     if (!isAcquired(holder)) return;
-    const { key } = holder.facts.request;
+    const { key } = holder.keyRequest.request;
     this.byKey.getOrInsertComputed(key, () => new Set<TrackedLock>()).add(holder);
   }
 
   delete(holder: TrackedLock): void {
     if (!isAcquired(holder)) return;
-    const { key } = holder.facts.request;
+    const { key } = holder.keyRequest.request;
     const holders = this.byKey.get(key);
     holders?.delete(holder);
     if (holders?.size === 0) this.byKey.delete(key);
@@ -125,12 +125,12 @@ export class AcquiredLocks {
   /** Whether a lease from `acquire()` or `tryAcquire()` holds the lock that a call requests. */
   has({ strategy, request }: KeyRequest): boolean {
     for (const holder of this.byKey.get(request.key) ?? [])
-      if (holder.facts.strategy === strategy && !holder.isLost) return true;
+      if (holder.keyRequest.strategy === strategy && !holder.isLost) return true;
     return false;
   }
 }
 
-function isAcquired({ facts: { call } }: TrackedLock): boolean {
+function isAcquired({ keyRequest: { call } }: TrackedLock): boolean {
   return call.label === 'LockService.acquire' || call.label === 'LockService.tryAcquire';
 }
 
@@ -151,8 +151,8 @@ export class LockTracker {
   *[Symbol.iterator](): Iterator<RunningLock> {
     for (const list of [this.holding, this.waiting]) {
       for (let call = list.first; call !== undefined; call = call.next) {
-        const { event } = call.facts;
-        if (event.label !== LEADER) yield { event, takenAt: call.takenAt || undefined };
+        const { event } = call.keyRequest;
+        if (event.label !== LEADER_LABEL) yield { event, takenAt: call.takenAt || undefined };
       }
     }
   }

@@ -1,9 +1,9 @@
-import { isByQuery, LockLostError } from '../../contracts/lock-error.js';
+import { isCausedByQuery, LockLostError } from '../../contracts/lock-error.js';
 import { printable } from '../../contracts/keys/lock-key.js';
 import { Logger } from '../../utils/logger.js';
-import { LEADER } from './call-history.js';
+import { LEADER_LABEL } from './call-history.js';
 import type { CallSpec } from '../call/call-spec.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 
 const WARNING_INTERVAL_MS = 10_000;
 
@@ -12,7 +12,7 @@ const WARNING_INTERVAL_MS = 10_000;
  * an HTTP request, and the caller gets the HTTP client's error instead of a `LockLostError`.
  */
 export class MaskedLossWarning {
-  private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
+  private readonly throttle = new LogThrottle(WARNING_INTERVAL_MS);
 
   /**
    * @param loss - the reason of the lease's signal
@@ -24,7 +24,7 @@ export class MaskedLossWarning {
     error: unknown,
   ): void {
     // `LeaderElection` logs how each leadership ends.
-    if (error instanceof LockLostError || label === LEADER) return;
+    if (error instanceof LockLostError || label === LEADER_LABEL) return;
     // Only the text of the library's own error is logged, because other errors may contain secrets.
     const { reason, key = keys[0] } =
       loss instanceof LockLostError ? loss : { reason: 'its strategy has aborted the lease' };
@@ -33,7 +33,7 @@ export class MaskedLossWarning {
     const isCancelled = cause === loss || code === 'ERR_CANCELED';
     // If the lock is a transaction, a failed query ends the lock. The caller then gets the very error that caused the loss, so no warning
     // is needed.
-    if ((isByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
+    if ((isCausedByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
     // The warning shows the key's template if there is one, because keys can contain personal data.
     new Logger('DistributedLock').warn(
       `${label} lost its lock on ${template ?? printable(key)}: ${printable(reason, Infinity)}. The method then threw an error ` +

@@ -6,7 +6,7 @@
 import { HttpException } from '@nestjs/common';
 import { Logger } from '../../utils/logger.js';
 import type { CallTransactions } from '../call/transaction-port.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 
 const REFUSALS: readonly number[] = [401, 403, 429];
 
@@ -32,7 +32,7 @@ interface EndedCall {
 }
 
 export class RollbackWarning {
-  private readonly once = new Throttle(Infinity);
+  private readonly once = new LogThrottle(Infinity);
   /** The errors that were already handled here. An error passes through all outer locked calls, but should cause only one warning. */
   private readonly seen = new WeakSet<HttpException>();
 

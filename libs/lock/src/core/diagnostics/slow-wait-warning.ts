@@ -9,7 +9,7 @@ import { GRACE_PERIOD, type LockState, type LockRequest } from '../../contracts/
 import { Logger } from '../../utils/logger.js';
 import { startInEmptyContext } from '../../utils/empty-context.js';
 import type { AcquiredLocks, CallList, TrackedLock } from './lock-tracker.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 import { adviceOnKeyless, adviceOnLease, adviceOnNesting, adviceOnPool, isNested } from './wait-advice.js';
 import { type PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 
@@ -45,7 +45,7 @@ interface Contention {
  */
 export class SlowWaitWarning {
   private readonly logger = new Logger('DistributedLock');
-  private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
+  private readonly throttle = new LogThrottle(WARNING_INTERVAL_MS);
   /** The methods that have had the warning about a stalled transaction. Each gets it only once, because the method may just be slow. */
   private readonly stalledMethods = new Set<string>();
   /** One timer checks all waits, because a timer per wait would cost each call more than everything else in this file. */
@@ -59,7 +59,7 @@ export class SlowWaitWarning {
   ) {}
 
   /** Starts the timer that checks the waiting calls, unless it runs already. */
-  watch({ facts: { request } }: TrackedLock): void {
+  watch({ keyRequest: { request } }: TrackedLock): void {
     if (this.timer !== undefined || !isWorthWatching(request)) return;
     this.timer = setInterval(() => this.checkCalls(), POLL_INTERVAL_MS).unref();
   }
@@ -68,7 +68,7 @@ export class SlowWaitWarning {
     const now = performance.now();
     let isNeeded = false;
     this.waiting.forEach((call) => {
-      const { request } = call.facts;
+      const { request } = call.keyRequest;
       if ((call.loggedAt !== 0 && !isPatient(call)) || !isWorthWatching(request)) return;
       isNeeded = true;
       call.blockedFor += Math.max(0, now - Math.max(this.checkedAt, call.startedAt) - MAX_POLL_GAP_MS);
@@ -79,7 +79,7 @@ export class SlowWaitWarning {
     });
     this.checkedAt = now;
     this.holding?.forEach((call) => {
-      const { request } = call.facts;
+      const { request } = call.keyRequest;
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || !isWorthWatching(request)) return;
@@ -96,7 +96,7 @@ export class SlowWaitWarning {
   }
 
   private async warn(waiter: TrackedLock, waited: number): Promise<void> {
-    const { facts: call, frame, startedAt } = waiter;
+    const { keyRequest: call, frame, startedAt } = waiter;
     const { label, key, template } = call.event;
     if (!this.throttle.allows(label)) return;
     const strategy: PooledStrategy = call.strategy;
@@ -129,10 +129,10 @@ export class SlowWaitWarning {
    * Blames the connection pool if, during this wait, the key's holders in this process spent most of their time waiting for a connection.
    */
   private adviceOnHolders(waiter: TrackedLock): string | undefined {
-    const { key, label } = waiter.facts.event;
+    const { key, label } = waiter.keyRequest.event;
     const holds = waiter.template.past.all().filter((past) => past.key === key && past.to > waiter.startedAt);
-    this.holding?.forEach(({ facts, takenAt, work }) => {
-      if (facts.event.key === key && facts.strategy === waiter.facts.strategy)
+    this.holding?.forEach(({ keyRequest: facts, takenAt, work }) => {
+      if (facts.event.key === key && facts.strategy === waiter.keyRequest.strategy)
         holds.push({ key, label, from: takenAt, to: performance.now(), poolWait: work?.poolWait });
     });
     let [held, waited] = [0, 0];
@@ -147,11 +147,15 @@ export class SlowWaitWarning {
    * Completes the store's state of a lock with what this process knows. The store's state is not enough: Redis counts the calls that share
    * a grant as one holder, and MariaDB doesn't say since when a lock is held.
    */
-  private contentionOf({ facts, history }: TrackedLock, state: LockState | undefined): Contention {
+  private contentionOf(
+    { keyRequest: facts, history }: TrackedLock,
+    state: LockState | undefined,
+  ): Contention {
     const { key } = facts.request;
     let ownWaiters = 0;
     this.waiting.forEach((other) => {
-      if (other.facts.request.key === key && other.facts.strategy === facts.strategy) ownWaiters += 1;
+      if (other.keyRequest.request.key === key && other.keyRequest.strategy === facts.strategy)
+        ownWaiters += 1;
     });
     const since = state?.holders.at(0)?.since?.getTime() ?? -Infinity;
     const freedAt = history.contended.get(key)?.freedAt ?? -Infinity;
@@ -170,13 +174,13 @@ export class SlowWaitWarning {
   private adviceFor(waiter: TrackedLock, { queueLength, heldFor }: Contention, waited: number): string {
     if (isPatient(waiter)) return EVENT_ADVICE;
     // The option `batch` exists only for decorated methods, which are the calls that have `args`. Nested calls never join a batch.
-    const { args, batch } = waiter.facts.call;
+    const { args, batch } = waiter.keyRequest.call;
     const mayBatch = args !== undefined && batch === undefined && !isNested(waiter);
     return mayBatch && queueLength > 1 && heldFor < waited * NEW_HOLDER_SHARE ? BATCH_ADVICE : USUAL_ADVICE;
   }
 
   private warnOfStall(
-    { facts: { event } }: TrackedLock,
+    { keyRequest: { event } }: TrackedLock,
     stalledFor: number,
     handle = 'that transaction',
   ): void {
@@ -220,7 +224,7 @@ const POOL_ADVICE =
 const EVENT_ADVICE =
   'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';
 
-function isPatient({ facts }: TrackedLock): boolean {
+function isPatient({ keyRequest: facts }: TrackedLock): boolean {
   return facts.wait?.isPatient === true;
 }
 
@@ -229,7 +233,7 @@ function isPatient({ facts }: TrackedLock): boolean {
  * a warning, so it is treated like a call with the default `waitTime`.
  */
 function slowAfter(call: TrackedLock): number {
-  return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.facts.request.waitTime) / 2;
+  return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.keyRequest.request.waitTime) / 2;
 }
 
 function isWorthWatching({ waitTime }: LockRequest): boolean {

@@ -3,7 +3,7 @@
  * `waitTime` would not fix, such as a deadlock or an exhausted pool.
  */
 import { mayMeanSeconds, type LockDefaults } from '../../contracts/options/lock-options.js';
-import { ONE_ORDER, RAISE_WAIT_TIME, type LockBusyError } from '../../contracts/lock-error.js';
+import { LOCK_ALL_KEYS_ADVICE, RAISE_WAIT_TIME, type LockBusyError } from '../../contracts/lock-error.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
 import { holderAround, type Frame } from '../call-tree/frames.js';
 import { isKeptByManual, manualNodesAround } from '../call-tree/manual-transactions.js';
@@ -25,7 +25,7 @@ export function adviceOnBusy(
   waiter: TrackedLock,
   acquired: AcquiredLocks,
 ): string | undefined {
-  const { facts, frame, startedAt } = waiter;
+  const { keyRequest: facts, frame, startedAt } = waiter;
   const { request, strategy } = facts;
   const hasWaited = request.waitTime > 0;
   const onLease = adviceOnLease(facts, acquired);
@@ -72,14 +72,14 @@ export function isNested({ frame }: TrackedLock): boolean {
  * @param heldFor - milliseconds for which the holder has had the lock, if the store was inspected
  */
 export function adviceOnNesting(waiter: TrackedLock, heldFor = Infinity): string | undefined {
-  const { facts, history, startedAt } = waiter;
+  const { keyRequest: facts, history, startedAt } = waiter;
   const now = performance.now();
   const servedAt = history.contended.get(facts.request.key)?.servedAt ?? -Infinity;
   const isMoving = Math.min(heldFor, now - servedAt) < (now - startedAt) / 2;
   if (isMoving || !isNested(waiter)) return undefined;
   return (
     'The call is inside another lock or a transaction, so this may be a deadlock, which no waitTime cures. If calls ' +
-    `take their keys in opposite orders, ${ONE_ORDER}: @DistributedLock(['stock:<id>', 'cart:<cartId>']).`
+    `take their keys in opposite orders, ${LOCK_ALL_KEYS_ADVICE}: @DistributedLock(['stock:<id>', 'cart:<cartId>']).`
   );
 }
 

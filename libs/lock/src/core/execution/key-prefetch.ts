@@ -11,7 +11,7 @@
  */
 import { setImmediate } from 'node:timers';
 import { withTimeout } from '../../utils/with-timeout.js';
-import { takesAhead, type KeyReader } from '../../contracts/internal/prefetching-strategy.js';
+import { canPrefetch, type PrefetchingStrategy } from '../../contracts/internal/prefetching-strategy.js';
 import { LockBusyError, LockShutdownError } from '../../contracts/lock-error.js';
 import { releaseLease } from '../../contracts/lock-strategy.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
@@ -44,7 +44,7 @@ export class KeyPrefetch {
     strategies: readonly LockStrategy[],
   ): KeyPrefetch | undefined {
     const isPlain = options.waitTime > 0 && options.holdAtLeast === 0 && options.limit === undefined;
-    if (keysToTake.length < MIN_KEYS || !isPlain || !strategies.some(takesAhead)) return undefined;
+    if (keysToTake.length < MIN_KEYS || !isPlain || !strategies.some(canPrefetch)) return undefined;
     const keys = keysToTake.map(({ key }) => key);
     return new KeyPrefetch(keys, strategies);
   }
@@ -94,7 +94,7 @@ export class KeyPrefetch {
   private async acquireAndPrefetch(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     this.release();
     const at = (this.position = this.keys.indexOf(request.key, this.position));
-    if (this.isOver || !takesAhead(strategy)) return strategy.acquire(request);
+    if (this.isOver || !canPrefetch(strategy)) return strategy.acquire(request);
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
@@ -110,7 +110,12 @@ export class KeyPrefetch {
     return lease;
   }
 
-  private tryFreeKeys(reader: KeyReader, ttl: number, keys: string[], free: readonly boolean[]): void {
+  private tryFreeKeys(
+    reader: PrefetchingStrategy,
+    ttl: number,
+    keys: string[],
+    free: readonly boolean[],
+  ): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
     // Nothing is tried if the first key was busy, because the call has then waited, and the result of the check is outdated.

@@ -9,12 +9,12 @@ import {
   LockBusyError,
   LockConfigurationError,
   LockError,
-  tellWholeWait,
+  setTotalWait,
 } from '../../contracts/lock-error.js';
 import { eventOf, type LockEvents, type LockInstrumentation } from '../../contracts/lock-events.js';
 import type { LockStrategyProvider } from './lock-strategy.provider.js';
 import {
-  LATE_ANSWER_MS,
+  MIN_RESPONSE_TIME_MS,
   type LockRequest,
   type LockStrategy,
   type StrategyLease,
@@ -219,7 +219,7 @@ export class LockAcquirer {
       if (locked.needsTurns && !this.joinsTransaction(locked)) await locked.takeTurns();
     } catch (error) {
       if (beganAt !== undefined && error instanceof LockBusyError)
-        tellWholeWait(error, performance.now() - beganAt);
+        setTotalWait(error, performance.now() - beganAt);
       prefetch?.end();
       await Promise.all([locked.finish(false), locked.release()]);
       throw this.missingRows.errorFor(call.label, error);
@@ -483,7 +483,7 @@ function withoutEventWait(keyRequest: KeyRequest): KeyRequest {
 
 function markRemainingWait(keyRequest: KeyRequest): KeyRequest {
   const { request } = keyRequest;
-  return request.waitTime < LATE_ANSWER_MS
+  return request.waitTime < MIN_RESPONSE_TIME_MS
     ? { ...keyRequest, request: { ...request, isRestOfWait: true } }
     : keyRequest;
 }

@@ -1,6 +1,6 @@
 import type { LockDefaults, ResolvedLockOptions } from '../../contracts/options/lock-options.js';
 import type { StrategyLease } from '../../contracts/lock-strategy.js';
-import { OBSERVE, type Observer } from '../../contracts/internal/running-locks.js';
+import { OBSERVE, type LockObserver } from '../../contracts/internal/running-locks.js';
 import { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { activeFrame, nodesOf, type TreeNode } from '../call-tree/frames.js';
 import { isManualNode, manualNodesAround } from '../call-tree/manual-transactions.js';
@@ -51,7 +51,7 @@ export class LockRuntime implements WaitPolicy {
     this.batches = new Batches({ executor: this.executor, events, instrumentation });
     this.shutdown = new Shutdown(calls, strategies, this.eventWaits, followUps);
     this.optionChecks = new ServiceOptionChecks(defaults, this.executor.isTransactional, coordinator);
-    const observer: Observer | undefined = instrumentation;
+    const observer: LockObserver | undefined = instrumentation;
     observer?.[OBSERVE]?.(calls);
   }
 

@@ -4,11 +4,11 @@ import {
   type LockOptions,
 } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
+import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import { callsAround, type HoldingCall } from '../call/holding-call.js';
 import type { Coordinator } from '../call/transaction-port.js';
 import type { CallSpec } from '../call/call-spec.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 
 const WARNING_INTERVAL_MS = 60_000;
 
@@ -22,8 +22,8 @@ export class ServiceOptionChecks {
    * or false, or it throws with this message.
    */
   missingChoiceMessage: string | undefined;
-  private readonly throttle = new Throttle(WARNING_INTERVAL_MS);
-  private readonly once = new Throttle(Infinity);
+  private readonly throttle = new LogThrottle(WARNING_INTERVAL_MS);
+  private readonly once = new LogThrottle(Infinity);
 
   constructor(
     private readonly defaults: ApplicationDefaults | undefined,
@@ -50,7 +50,7 @@ export class ServiceOptionChecks {
   check(label: string, written: object | number): void {
     if (typeof written === 'number') throw numberForOptions(label, written);
     // Durations that are numbers cause no warning here, because the caller may have computed them.
-    const warnings = missingUnits(label, written, []);
+    const warnings = missingUnitWarnings(label, written, []);
     if (warnings.length > 0 && this.throttle.allows(label)) logOptionWarnings(warnings);
   }
 

@@ -12,8 +12,8 @@ import type { CallList } from '../diagnostics/lock-tracker.js';
 export function warnOfWaiters(waiting: CallList, until: number): void {
   const keysByLabel = new Map<string, string[]>();
   for (let call = waiting.first; call !== undefined && call.since <= until; call = call.next) {
-    if (call.facts.wait !== undefined) continue;
-    const { label, key } = call.facts.event;
+    if (call.keyRequest.wait !== undefined) continue;
+    const { label, key } = call.keyRequest.event;
     if (!keysByLabel.has(label)) keysByLabel.set(label, []);
     keysByLabel.get(label)?.push(key);
   }
@@ -31,7 +31,7 @@ export function warnOfHolders(holding: CallList): void {
   const labels = new Set<string>();
   for (let call = holding.first; call !== undefined; call = call.next) {
     // A call that has ended stays in the list until the store confirms its release.
-    if (!call.isLost && call.hold?.isEnded !== true) labels.add(call.facts.event.label);
+    if (!call.isLost && call.hold?.isEnded !== true) labels.add(call.keyRequest.event.label);
   }
   if (labels.size === 0) return;
   new Logger('DistributedLock').warn(

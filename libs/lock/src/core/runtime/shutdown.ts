@@ -29,7 +29,11 @@ import {
   shutdownError,
 } from '../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
-import { LAST_WAIT_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
+import {
+  SHUTDOWN_STEP_TIMEOUT_MS,
+  type LockRequest,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
 import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { currentFrame, heldKeys } from '../call-tree/frames.js';
 import type { EventWaits } from '../features/events/event-waits.js';
@@ -104,7 +108,7 @@ export class Shutdown {
 
   /** Runs the shutdown up to the end of the given phase. Steps that have already run are not repeated. */
   async advanceTo(phase: Phase): Promise<void> {
-    this.followUps.excuseCaller();
+    this.followUps.removeCurrent();
     while (this.progress !== undefined || PHASES.indexOf(this.phase) < PHASES.indexOf(phase)) {
       if (this.progress === undefined) this.phase = PHASES[PHASES.indexOf(this.phase) + 1];
       await (this.progress ??= this.steps.next().finally(() => (this.progress = undefined)));
@@ -118,7 +122,7 @@ export class Shutdown {
     const { jobs, transactions, consumers } = this.application;
     const holderTime = strategies.shutdownTimeout;
     // The time in which an event must get its lock, even if its `waitTime` is longer.
-    const eventTime = Math.max(LAST_WAIT_MS, holderTime / 2);
+    const eventTime = Math.max(SHUTDOWN_STEP_TIMEOUT_MS, holderTime / 2);
 
     // Retiring. The application is about to close what its jobs and leaders need, so other servers must take over.
     const claims = jobs?.endClaims();
@@ -131,10 +135,10 @@ export class Shutdown {
     const hasOldWaiters = anyOf(waiting, isOrdinary);
     // An event that arrives after `acceptsUntil` would have less than a second left. So it is treated as a late call, which may wait for a
     // second.
-    events.acceptsUntil = drainingSince + eventTime - LAST_WAIT_MS;
+    events.acceptsUntil = drainingSince + eventTime - SHUTDOWN_STEP_TIMEOUT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
-    await this.waitFor(claims, LAST_WAIT_MS);
-    await this.waitWhile(hasOldWaiters, LAST_WAIT_MS);
+    await this.waitFor(claims, SHUTDOWN_STEP_TIMEOUT_MS);
+    await this.waitWhile(hasOldWaiters, SHUTDOWN_STEP_TIMEOUT_MS);
     // `rejectWaiters` also costs each waiting event its place in the store's queue, so it runs only if an ordinary waiter is left.
     if (hasOldWaiters()) {
       warnOfWaiters(waiting, drainingSince);
@@ -146,12 +150,13 @@ export class Shutdown {
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
     // The records of jobs are written here, because the application may close the store's connection in its next hook.
-    await this.waitFor(jobs?.flush(), this.waited + LAST_WAIT_MS);
+    await this.waitFor(jobs?.flush(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
     // Before Nest 12.7, or 12.8 with a Socket.IO gateway, message consumers close only after the last HTTP request. Until then they fetch
     // events that may be lost. That last request may be awaiting an in-process event, so in-process events may wait only a second while a
     // consumer is open.
     const consumerTimer = setInterval(() => {
-      if (consumers?.isAnyOpen === true) events.dropInProcessEvents(performance.now() - LAST_WAIT_MS);
+      if (consumers?.isAnyOpen === true)
+        events.dropInProcessEvents(performance.now() - SHUTDOWN_STEP_TIMEOUT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
@@ -163,7 +168,7 @@ export class Shutdown {
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
     // Calls that began during the shutdown get a second, even if an earlier holder has used up all the time.
-    let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, LAST_WAIT_MS));
+    let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, SHUTDOWN_STEP_TIMEOUT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
       await this.waitWhile(
@@ -171,7 +176,7 @@ export class Shutdown {
         lastCallsEnd,
       );
     };
-    const latestEnd = eventTime + holderTime + LAST_WAIT_MS;
+    const latestEnd = eventTime + holderTime + SHUTDOWN_STEP_TIMEOUT_MS;
     let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
     const hasFollowUps = (): boolean => followUps.due.length > 0;
     // This is a loop, because an `afterCommit()` callback may start a locked call without awaiting it, and that call may register another
@@ -196,12 +201,15 @@ export class Shutdown {
     await finishLastWork();
     warnOfHolders(holding);
     events.drops.close();
-    await this.waitFor(jobs?.close(), this.waited + LAST_WAIT_MS);
+    await this.waitFor(jobs?.close(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
     // The stores get at least half a second. The rest of the last second is for the application's own pools.
     const closed = strategies.close().finally(() => transactions?.close());
     await this.waitFor(
       closed,
-      Math.max(eventTime + holderTime + 2 * LAST_WAIT_MS, this.waited + LAST_WAIT_MS / 2),
+      Math.max(
+        eventTime + holderTime + 2 * SHUTDOWN_STEP_TIMEOUT_MS,
+        this.waited + SHUTDOWN_STEP_TIMEOUT_MS / 2,
+      ),
     );
   }
 
@@ -213,11 +221,11 @@ export class Shutdown {
     const refusal = shutdownError(event.key, event.strategy);
     if (this.isClosing && heldKeys(currentFrame()).length === 0) {
       // The call pauses before it fails. Otherwise a worker that still fetches jobs would fail its whole queue in a moment.
-      this.refusalPause ??= sleep(LAST_WAIT_MS).finally(() => (this.refusalPause = undefined));
+      this.refusalPause ??= sleep(SHUTDOWN_STEP_TIMEOUT_MS).finally(() => (this.refusalPause = undefined));
       await this.refusalPause;
       throw refusal;
     }
-    const waitTime = Math.min(request.waitTime, LAST_WAIT_MS);
+    const waitTime = Math.min(request.waitTime, SHUTDOWN_STEP_TIMEOUT_MS);
     const endsAt = performance.now() + waitTime;
     try {
       return await send({ ...request, waitTime }).catch((error: unknown) => {
@@ -251,8 +259,8 @@ export class Shutdown {
   }
 }
 
-const isOrdinary = ({ facts }: TrackedLock): boolean => facts.wait === undefined;
-const isEvent = ({ facts }: TrackedLock): boolean => facts.call.eventSource !== undefined;
+const isOrdinary = ({ keyRequest: facts }: TrackedLock): boolean => facts.wait === undefined;
+const isEvent = ({ keyRequest: facts }: TrackedLock): boolean => facts.call.eventSource !== undefined;
 
 /**
  * Returns a function that tells whether any call that is in the list at this moment is still there. Calls that are added later, and calls

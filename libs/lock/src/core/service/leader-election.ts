@@ -23,7 +23,7 @@ import type { LockOptions } from '../../contracts/options/lock-options.js';
 import { logFailure } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
 import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
-import { LEADER } from '../diagnostics/call-history.js';
+import { LEADER_LABEL } from '../diagnostics/call-history.js';
 import type { Lease } from '../call/lease.js';
 import type { LockRuntime } from '../runtime/lock-runtime.js';
 
@@ -41,7 +41,7 @@ export function noLeadInTransaction(label: string, strategy: string): LockConfig
 }
 
 /** The dependencies of a {@link LeaderElection}. */
-export interface CampaignParts {
+export interface LeaderElectionParts {
   readonly runtime: LockRuntime;
   readonly strategies: LockStrategyProvider;
   readonly events: LockEvents;
@@ -77,7 +77,7 @@ export class LeaderElection {
   private readonly quotedKey: string;
 
   constructor(
-    private readonly app: CampaignParts,
+    private readonly app: LeaderElectionParts,
     private readonly candidate: Candidate,
   ) {
     const { signal: draining, elections } = app.runtime.shutdown;
@@ -94,8 +94,8 @@ export class LeaderElection {
     // So the ordinary events of `@Leader` have the label `LockService.lead` too, and `method` names the leading method for those lists.
     const call = {
       keys: [key],
-      label: LEADER,
-      method: label === LEADER ? undefined : label,
+      label: LEADER_LABEL,
+      method: label === LEADER_LABEL ? undefined : label,
       options: { ...options, waitTime: Infinity },
       template,
       signal,

@@ -19,7 +19,7 @@ import { checkKey } from '../../contracts/keys/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
-import { fromText, isUnset, type Settings } from '../../contracts/options/settings.js';
+import { parseSettings, isUnset, type Settings } from '../../contracts/options/settings.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
 import { forgetJob, listJobs } from '../features/jobs/job-records.js';
 import { LeaderElection, DEFAULT_RETRY_DELAY_MS, noLeadInTransaction } from './leader-election.js';
@@ -244,7 +244,7 @@ export class LockService {
    * ```
    */
   list(options: Settings<LockListOptions> = {}): Promise<LockList> {
-    return awaitQuery(this.app, this.app.list(fromText<LockListOptions>(options, { limit: 'number' })));
+    return awaitQuery(this.app, this.app.list(parseSettings<LockListOptions>(options, { limit: 'number' })));
   }
 
   /**

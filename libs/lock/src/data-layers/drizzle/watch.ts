@@ -13,7 +13,7 @@ import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { hasMethods } from '../../utils/private-members.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
-import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { levelAround } from '../../transactions/state/transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
@@ -41,7 +41,7 @@ export const DRIZZLE_WATCH: ClientWatch = {
       wrapMethod(root.session, 'transaction', (begin, args: [Work, Config?]) =>
         transactions.run(begin, args, (tx: Database) => {
           const ask = (sql: string): Promise<unknown> => DRIZZLE.query(tx as never, sql);
-          const own = new WatchedTransaction({
+          const own = new ObservedTransaction({
             family: familyOf(root),
             isolation: args[1]?.isolationLevel,
             ask,
@@ -66,7 +66,7 @@ const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 interface Statement extends OpenStatement {
   /** Some drivers for MySQL have only this. */
   readonly queryString?: string;
-  [ORIGIN]?: Session & { [OWN]?: WatchedTransaction };
+  [ORIGIN]?: Session & { [OWN]?: ObservedTransaction };
 }
 
 /** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
@@ -75,7 +75,7 @@ const { pools, roots } = processGlobal('drizzle', () => ({
   roots: new WeakMap<object, Database>(),
 }));
 
-function track(tx: Database, root: Database, own: WatchedTransaction): Database {
+function track(tx: Database, root: Database, own: ObservedTransaction): Database {
   // Without a pool, all transactions share the session of the client.
   if (tx.session === root.session || own.family === undefined) return tx;
   Reflect.set(Object(tx.session) as object, OWN, own);
@@ -110,7 +110,7 @@ export function guardDrizzle(client: object): object | undefined {
         family,
         own: origin?.[OWN],
         ask: on && ((sql) => DRIZZLE.query(on as never, sql)),
-        isOf: (other) => 'dialect' in other && comesFrom(self, other as Session),
+        isFromClient: (other) => 'dialect' in other && comesFrom(self, other as Session),
       };
     });
   }

@@ -11,8 +11,8 @@ import { guardClass } from '../shared/guard-class.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { processGlobal } from '../../utils/process-global.js';
-import { begunByHand } from '../../transactions/layers/observed-orm.js';
-import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { manualTransactionsByHandle } from '../../transactions/layers/observed-orm.js';
+import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { familyOf, KNEX, type Knex } from './client.js';
 
@@ -37,7 +37,7 @@ export const KNEX_WATCH: ClientWatch = {
 };
 
 /** By their connections, because each savepoint has a client of its own. */
-const byConnection = processGlobal('knex', () => new WeakMap<object, WatchedTransaction>());
+const byConnection = processGlobal('knex', () => new WeakMap<object, ObservedTransaction>());
 
 /**
  * Makes the statements of a Knex instance pass the guards. Returns an object that identifies the instance and all its copies. The options
@@ -50,15 +50,15 @@ export function guardKnex(knex: object): object {
     family: familyOf({ client: self }),
     own: byConnection.get(connection),
     ask: async (sql) => ((await send.call(self, connection, sql)) as { response: unknown }).response,
-    isOf: (logger) => logger === self.logger,
+    isFromClient: (logger) => logger === self.logger,
   }));
   return client.logger;
 }
 
-export function trackKnex(given: object, isolation?: unknown): WatchedTransaction {
+export function trackKnex(given: object, isolation?: unknown): ObservedTransaction {
   const tx = given as Knex;
   const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
-  const own = new WatchedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
+  const own = new ObservedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
   // Each of its statements requests the connection too, and gets it later.
   tx.client
     .acquireConnection()
@@ -77,7 +77,7 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
       return transactions.run(begin, args, (tx: Knex) => trackKnex(tx, isolation));
     return (begin(...args) as Promise<Knex>).then((tx) => {
       const own = transactions.register(tx, trackKnex(tx, isolation));
-      begunByHand.set(tx, own);
+      manualTransactionsByHandle.set(tx, own);
       own.endWith(tx.executionPromise).catch(() => undefined);
       wrapMethod(tx, 'commit', (commit, values) => {
         const ending = (commit(...values) as Promise<unknown>).then((response) =>

@@ -13,8 +13,8 @@ import { hasMethods } from '../../utils/private-members.js';
 import { ownerOf } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { wrapMethod } from '../../utils/wrap-method.js';
-import { begunByHand } from '../../transactions/layers/observed-orm.js';
-import { sendWatched, WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { manualTransactionsByHandle } from '../../transactions/layers/observed-orm.js';
+import { sendObserved, ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import {
   familyOf,
@@ -31,7 +31,7 @@ const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
 interface Query {
   readonly sql: string;
-  readonly [OWN]?: WatchedTransaction;
+  readonly [OWN]?: ObservedTransaction;
 }
 
 export const KYSELY_WATCH: ClientWatch = {
@@ -57,21 +57,21 @@ export function guardKysely(client: object): object {
     family: familyOf(self),
     own: query[OWN],
     ask: async (sql) => await send.call(self.withoutPlugins(), rawQueryOf(sql)),
-    isOf: (adapter) => adapter === self.adapter,
+    isFromClient: (adapter) => adapter === self.adapter,
   }));
   return executor.adapter;
 }
 
-export function trackKysely(tx: object, isolation?: unknown, showsReads = false): WatchedTransaction {
+export function trackKysely(tx: object, isolation?: unknown, showsReads = false): ObservedTransaction {
   const family = familyOf((tx as Kysely).getExecutor());
   const ask = (sql: string): Promise<unknown> => KYSELY.query(tx as never, sql);
-  const own = new WatchedTransaction({ family, isolation, ask, showsReads });
+  const own = new ObservedTransaction({ family, isolation, ask, showsReads });
   const tap: QueryInterceptor = {
     purpose: 'watch',
     query: (send, query) => send({ ...query, [OWN]: own }),
     admit: (sql) => (own.noteRead(sql), sql),
     command: (statement, send) =>
-      sendWatched({ statement, family, own }, send).then((next) => next && interceptKysely(next, tap)),
+      sendObserved({ statement, family, own }, send).then((next) => next && interceptKysely(next, tap)),
   };
   interceptKysely(tx as Kysely, tap);
   return own;
@@ -98,7 +98,7 @@ function watchTransactions(client: Kysely): void {
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;
-      if (watchedAdapters.has(tx.getExecutor().adapter)) begunByHand.set(tx, trackKysely(tx));
+      if (watchedAdapters.has(tx.getExecutor().adapter)) manualTransactionsByHandle.set(tx, trackKysely(tx));
       return tx;
     });
   });

@@ -6,8 +6,8 @@ import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { LockError } from '../../contracts/lock-error.js';
 import { hasMethods } from '../../utils/private-members.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
-import { WatchedOrm } from '../../transactions/layers/observed-orm.js';
-import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { ObservedOrm } from '../../transactions/layers/observed-orm.js';
+import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { isInsideLock } from '../../transactions/state/transaction.js';
 import { guardKnex, trackKnex } from '../knex/watch.js';
 import { guardKysely, trackKysely } from '../kysely/watch.js';
@@ -59,15 +59,15 @@ function guardStatements({ driver = {} }: MikroOrm, connection: object): void {
 
 /** Without a data layer, it keeps a lock until the transaction around its call ends. */
 function watchTransactions(orm: MikroOrm, connection: object): void {
-  WatchedOrm.watch(identityOfMikroOrm(orm), (watcher) => {
-    const byTx = new WeakMap<object, WatchedTransaction>();
+  ObservedOrm.watch(identityOfMikroOrm(orm), (watcher) => {
+    const byTx = new WeakMap<object, ObservedTransaction>();
     const begun = (tx: object): void => {
       if (watcher.hasLayer || byTx.has(tx)) return;
       guardMikroOrm(connection);
       if (typeof tx === 'function') byTx.set(tx, trackKnex(tx));
       else if (hasMethods(tx, 'getExecutor')) byTx.set(tx, trackKysely(tx, undefined, true));
       // That of MongoDB.
-      else byTx.set(tx, new WatchedTransaction({ family: undefined, ask: () => Promise.resolve([]) }));
+      else byTx.set(tx, new ObservedTransaction({ family: undefined, ask: () => Promise.resolve([]) }));
     };
     const events = new TransactionEvents(orm.em, {
       // A transaction of Knex keeps the `query` that its class has at the begin.
@@ -90,13 +90,13 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
         return await commit(...args);
       } catch (error) {
         const own = byTx.get(args[0]);
-        const ending = own?.isAnswered === true ? own.end(false) : undefined;
+        const ending = own?.hasEndResponse === true ? own.end(false) : undefined;
         // After a subscriber's error, the caller's `rollback()` needs the handle, which the work of `afterCommit()` takes away.
         if (own?.isCommitted === false) await ending;
         throw error;
       }
     });
-    const ownOf = (tx: object | undefined): WatchedTransaction | undefined =>
+    const ownOf = (tx: object | undefined): ObservedTransaction | undefined =>
       tx && byTx.get(events.rootOf(tx) ?? tx);
     return {
       current(args) {

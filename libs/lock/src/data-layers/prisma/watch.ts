@@ -13,7 +13,7 @@ import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { wrapMethod, type Method } from '../../utils/wrap-method.js';
 import { runAt } from '../../core/call-tree/frames.js';
-import { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { ClientTransactions } from '../shared/client-transactions.js';
 import { sendIn } from './batched-queries.js';
 import { effectsOf } from './client.js';
@@ -42,7 +42,7 @@ export const PRISMA_WATCH: ClientWatch = {
     isProxy(tx) && '$queryRaw' in tx && !('$connect' in tx) && typeof tx['_activeProvider'] === 'string',
 };
 
-const byHandle = processGlobal('prisma', () => new WeakMap<Handle, WatchedTransaction>());
+const byHandle = processGlobal('prisma', () => new WeakMap<Handle, ObservedTransaction>());
 
 /** Makes the requests of a Prisma client pass the guards. Returns an object that identifies the client and all its extended forms. */
 export function guardPrisma(client: object): object {
@@ -55,7 +55,7 @@ export function guardPrisma(client: object): object {
       family: familyOf(self),
       own: handle && byHandle.get(handle),
       ask: (sql) => queryIn(self, handle, sql),
-      isOf: (other) => other === self,
+      isFromClient: (other) => other === self,
     };
   });
   return root;
@@ -82,7 +82,7 @@ function watchTransactions(root: Client, transactions: ClientTransactions): void
         const { transactionOptions } = root._engineConfig as Partial<Client['_engineConfig']>;
         const isolation = options?.isolationLevel ?? transactionOptions?.isolationLevel;
         const handle = handleIn(tx);
-        const own = new WatchedTransaction({
+        const own = new ObservedTransaction({
           family: familyOf(root),
           isolation,
           ask: (sql) => queryIn(root, handle, sql),

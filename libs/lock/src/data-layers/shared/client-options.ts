@@ -5,7 +5,7 @@
 import type { InjectionToken } from '@nestjs/common';
 import { checkKnownOptions } from '../../contracts/options/known-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { fromText } from '../../contracts/options/settings.js';
+import { parseSettings } from '../../contracts/options/settings.js';
 import type { DataLayerOptions } from '../../transactions/layers/layer-transactions.js';
 
 /**
@@ -57,7 +57,7 @@ export function clientsByNameOf(
     );
   for (const [name, given] of Object.entries(dataSources)) {
     const where = `${user}, dataSources.${name}`;
-    if (typeof fromText<{ name: boolean }>({ name }, { name: 'boolean' }).name !== 'string')
+    if (typeof parseSettings<{ name: boolean }>({ name }, { name: 'boolean' }).name !== 'string')
       throw new LockConfigurationError(
         `${where}: transaction: '${name}' would count as a switch. Choose another name.`,
       );

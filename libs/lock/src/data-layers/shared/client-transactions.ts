@@ -1,8 +1,8 @@
 import { callbackify } from 'node:util';
 import { isPromise } from 'node:util/types';
 import type { Method } from '../../utils/wrap-method.js';
-import { WatchedOrm, type OrmContext } from '../../transactions/layers/observed-orm.js';
-import type { WatchedTransaction } from '../../transactions/layers/observed-transaction.js';
+import { ObservedOrm, type OrmContext } from '../../transactions/layers/observed-orm.js';
+import type { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { levelAround } from '../../transactions/state/transaction.js';
 
 /**
@@ -10,13 +10,13 @@ import { levelAround } from '../../transactions/state/transaction.js';
  * until the commit. The client passes a `tx` to each transaction's callback.
  */
 export class ClientTransactions implements OrmContext {
-  private readonly byTx = new WeakMap<object, WatchedTransaction>();
+  private readonly byTx = new WeakMap<object, ObservedTransaction>();
 
-  private constructor(readonly watcher: WatchedOrm) {}
+  private constructor(readonly watcher: ObservedOrm) {}
 
-  /** See `WatchedOrm.watch`. */
+  /** See `ObservedOrm.watch`. */
   static watch(identity: object, patch: (transactions: ClientTransactions) => OrmContext | void): void {
-    WatchedOrm.watch(identity, (watcher) => {
+    ObservedOrm.watch(identity, (watcher) => {
       const transactions = new ClientTransactions(watcher);
       return patch(transactions) ?? transactions;
     });
@@ -27,10 +27,10 @@ export class ClientTransactions implements OrmContext {
    *
    * @param track - makes the statements of the `tx` show their transaction
    */
-  run<Tx>(native: Method, args: readonly unknown[], track: (tx: Tx) => WatchedTransaction): unknown {
+  run<Tx>(native: Method, args: readonly unknown[], track: (tx: Tx) => ObservedTransaction): unknown {
     const work = args.find((each): each is Method => typeof each === 'function');
     if (work === undefined || this.watcher.hasLayer) return native(...args);
-    let own: WatchedTransaction | undefined;
+    let own: ObservedTransaction | undefined;
     const callback = (tx: Tx, ...others: unknown[]): unknown => {
       // A spy may pass anything.
       if (Object(tx) !== tx) return work(tx, ...others);
@@ -71,13 +71,13 @@ export class ClientTransactions implements OrmContext {
   }
 
   /** A locked method finds this `tx` among its arguments. */
-  register(tx: object, own: WatchedTransaction): WatchedTransaction {
+  register(tx: object, own: ObservedTransaction): ObservedTransaction {
     this.byTx.set(tx, own);
     return own;
   }
 
   /** Inside a transaction with a frame, the argument may be the `tx` of that very transaction. */
-  current(args: readonly unknown[]): WatchedTransaction | undefined {
+  current(args: readonly unknown[]): ObservedTransaction | undefined {
     for (const arg of args) {
       const own = this.byTx.get(arg as object);
       if (own !== undefined) return levelAround() === undefined ? own : undefined;

@@ -1,6 +1,6 @@
 import { ownerOf } from '../../utils/provider-proxies.js';
 import { isFirstPatch, wrapMethod, type Method } from '../../utils/wrap-method.js';
-import { sendWatched, type WatchedSent } from '../../transactions/layers/observed-transaction.js';
+import { sendObserved, type ObservedStatement } from '../../transactions/layers/observed-transaction.js';
 import { sendLazyQueriesOutside } from './lazy-queries.js';
 
 /**
@@ -12,12 +12,12 @@ import { sendLazyQueriesOutside } from './lazy-queries.js';
 export function guardClass<Self, Args extends unknown[]>(
   sample: object,
   method: string,
-  describe: (self: Self, args: Args, native: Method) => WatchedSent,
+  describe: (self: Self, args: Args, native: Method) => ObservedStatement,
 ): void {
   const owner = ownerOf(Reflect.getPrototypeOf(sample), method);
   sendLazyQueriesOutside();
   if (owner === undefined || !isFirstPatch(owner, `guards of ${method}`)) return;
   wrapMethod(owner, method, (send, args: Args, self: Self, native) =>
-    sendWatched(describe(self, args, native), () => send(...args) as Promise<unknown>),
+    sendObserved(describe(self, args, native), () => send(...args) as Promise<unknown>),
   );
 }

@@ -68,7 +68,7 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   /** The handle of the transaction that the running code joins. Its gate finds the savepoint of that code. */
   protected joined(): Tx | undefined {
     const transaction = levelAround(this.source)?.transaction;
-    if (transaction?.hasRules() !== true) return undefined;
+    if (transaction?.hasLateWorkRules() !== true) return undefined;
     return (transaction.hasLocks ? layerLinkOf(transaction).tx : handleOfCall(this.source)) as Tx | undefined;
   }
 
@@ -79,7 +79,7 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     isolation = this.defaultIsolation,
   ): Promise<T> {
     const link = new LayerLink(this.source, undefined, isolation);
-    return link.transaction.ending.around<T, [Tx]>(
+    return link.transaction.ending.runInCallback<T, [Tx]>(
       (callback) => begin((tx) => callback(link.receive(tx) as Tx)),
       work,
     );

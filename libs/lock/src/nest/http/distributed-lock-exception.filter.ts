@@ -11,7 +11,7 @@ import { throwError } from 'rxjs';
 import { LockError } from '../../contracts/lock-error.js';
 import { logError } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
-import { Throttle } from '../../utils/log-throttle.js';
+import { LogThrottle } from '../../utils/log-throttle.js';
 import { nodeResponse, type HttpResponse } from './http-response.js';
 import {
   errorResponseOf,
@@ -39,7 +39,7 @@ const OUTAGE_STACK_INTERVAL_MS = 60_000;
 @Catch(LockError)
 export class DistributedLockExceptionFilter implements ExceptionFilter<LockError> {
   private readonly logger = new Logger('DistributedLock');
-  private readonly outageStacks = new Throttle(OUTAGE_STACK_INTERVAL_MS);
+  private readonly outageStacks = new LogThrottle(OUTAGE_STACK_INTERVAL_MS);
 
   constructor(
     @Optional() @Inject(LOCK_HTTP_OPTIONS) private readonly options: LockHttpOptions = {},

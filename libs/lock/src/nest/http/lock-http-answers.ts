@@ -5,7 +5,7 @@ import { checkKnownOptions, type OptionNames } from '../../contracts/options/kno
 import {
   BROKEN_TRANSACTION,
   ENDING_STATEMENT,
-  isByQuery,
+  isCausedByQuery,
   UNCONFIRMED_COMMIT,
   LockBusyError,
   LockConfigurationError,
@@ -13,7 +13,7 @@ import {
   type LockError,
   type LockErrorCode,
 } from '../../contracts/lock-error.js';
-import { fromText, type Settings } from '../../contracts/options/settings.js';
+import { parseSettings, type Settings } from '../../contracts/options/settings.js';
 
 /**
  * The HTTP answers to errors of locks: `LockModule.forRoot({ http })`.
@@ -110,7 +110,7 @@ function messageOfLoss({ reason, isRolledBack }: LockLostError): string | undefi
   const [, cause] = CAUSES.find(([start]) => String(reason).startsWith(start)) ?? [];
   if (cause !== undefined)
     return `${cause}, and ${isRolledBack ? 'the transaction was rolled back.' : 'the work may be done. Check before you try again.'}`;
-  if (!isByQuery(reason))
+  if (!isCausedByQuery(reason))
     return isRolledBack ? 'The lock was lost, and its transaction was rolled back.' : undefined;
   return isRolledBack
     ? 'A query failed, and the transaction was rolled back.'
@@ -127,7 +127,7 @@ const OPTIONS: OptionNames<LockHttpOptions> = {
 /** @throws {LockConfigurationError} an option is unknown or out of its range. */
 export function readHttpOptions(settings: Settings<LockHttpOptions>, where: string): LockHttpOptions {
   checkKnownOptions(where, settings, OPTIONS, '');
-  const options = fromText<LockHttpOptions>(settings, {
+  const options = parseSettings<LockHttpOptions>(settings, {
     busy: 'number',
     lost: 'number',
     unavailable: 'number',

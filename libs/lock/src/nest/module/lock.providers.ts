@@ -89,7 +89,7 @@ export const PROVIDERS: Provider[] = [
   },
   {
     provide: LockRuntime,
-    useFactory: runtimeOf,
+    useFactory: createRuntime,
     inject: [STRATEGY_PROVIDER, LockEvents, CHECKED_OPTIONS, TRANSACTIONS],
   },
   {
@@ -132,7 +132,7 @@ export const PROVIDERS: Provider[] = [
   },
 ];
 
-export function runtimeOf(
+export function createRuntime(
   strategies: LockStrategyProvider,
   events: LockEvents,
   options: LockModuleOptions,

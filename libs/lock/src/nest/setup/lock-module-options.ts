@@ -19,13 +19,13 @@ import { DEFAULT_STRATEGY } from '../../core/execution/lock-strategy.provider.js
 import type { LockStrategyFactory } from '../../contracts/lock-strategy.js';
 import { ADD_TRANSACTIONS, type LockTransactionsFactory } from '../../contracts/lock-transactions.js';
 import {
-  fromText,
+  parseSettings,
   isUnset,
-  valueOf,
+  parseSetting,
   withGettersOf,
   type Settings,
 } from '../../contracts/options/settings.js';
-import { missingUnits, strayQuotes } from '../../contracts/options/option-warnings.js';
+import { missingUnitWarnings, strayQuoteWarnings } from '../../contracts/options/option-warnings.js';
 import { createDataSourceMatcher } from './data-source-names.js';
 
 /**
@@ -119,7 +119,7 @@ export const { ConfigurableModuleClass, MODULE_OPTIONS_TOKEN, OPTIONS_TYPE, ASYN
 
 function readIsGlobal(given: unknown): boolean {
   if (isUnset(given)) return true;
-  const isGlobal = valueOf(given, 'boolean');
+  const isGlobal = parseSetting(given, 'boolean');
   if (typeof isGlobal !== 'string') return Boolean(isGlobal);
   throw new LockConfigurationError(`LockModule: isGlobal must be true or false, got '${isGlobal}'.`);
 }
@@ -209,14 +209,14 @@ export function checkModuleOptions(
 export function moduleOptionWarnings(written: LockModuleSettings, where: string): readonly string[] {
   const factories = [unbound(written, 'strategy') ?? [], Object.values(written.strategies ?? {})].flat();
   const resources = factories.flatMap((factory) => metadataOf(factory).resources ?? []);
-  const retryAfter = Number(valueOf(written.http?.retryAfter, 'number'));
+  const retryAfter = Number(parseSetting(written.http?.retryAfter, 'number'));
   const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
   return [
     ...(retryAfter >= 1_000 ? [inSeconds] : []),
     // Pass only this one option, because the options may be an instance of a class whose other getters must not run.
-    ...missingUnits(where, { shutdownTimeout: written.shutdownTimeout }),
-    ...missingUnits(`${where}({ defaults })`, written.defaults),
-    ...strayQuotes(`A strategy of ${where}`, { resources }),
+    ...missingUnitWarnings(where, { shutdownTimeout: written.shutdownTimeout }),
+    ...missingUnitWarnings(`${where}({ defaults })`, written.defaults),
+    ...strayQuoteWarnings(`A strategy of ${where}`, { resources }),
   ];
 }
 
@@ -254,7 +254,7 @@ function readIntegrations(given: Settings<LockIntegrations>, where: string): Loc
     { typeorm: true, cls: true, mikroOrm: true, sequelize: true, clients: true, bullmq: true },
     '',
   );
-  const integrations = fromText<LockIntegrations>(given, {
+  const integrations = parseSettings<LockIntegrations>(given, {
     typeorm: 'boolean',
     cls: 'boolean',
     mikroOrm: 'boolean',

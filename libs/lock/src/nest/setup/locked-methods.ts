@@ -8,7 +8,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { resourceOf } from '../../contracts/keys/lock-key.js';
 import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
 import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
-import { missingUnits } from '../../contracts/options/option-warnings.js';
+import { missingUnitWarnings } from '../../contracts/options/option-warnings.js';
 import { eventSourceOf } from '../../core/features/events/event-handlers.js';
 import { setHost, type LockHost } from '../../core/decorators/lock-host.js';
 import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
@@ -119,7 +119,7 @@ export function prepareLockedMethods(application: LockedApplication): LockedMeth
     warnings: [
       ...[...classes].flatMap(unlockedOverrideWarnings),
       ...shortTtlWarnings(application, methods),
-      ...methods.flatMap(({ label, settings }) => missingUnits(label, settings)),
+      ...methods.flatMap(({ label, settings }) => missingUnitWarnings(label, settings)),
     ],
     dataSources: dataSourcesOf(application, methods),
     fencedDataSources: dataSourcesOf(

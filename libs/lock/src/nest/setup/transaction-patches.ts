@@ -9,7 +9,7 @@ import {
 } from '../../data-layers/cls/patches.js';
 import {
   type TransactionHost,
-  missingOfHost,
+  missingHostMembers,
   isTransactionHost,
   HOST_PACKAGE,
 } from '../../data-layers/cls/private-members.js';
@@ -61,7 +61,7 @@ export function watchTransactions(
   const watchHost = (host: TransactionHost): void => {
     // If a test has replaced the host with a mock, the mock may have only the methods of the class, and reading `tx` may throw.
     const tx = attempt((): unknown => host.tx);
-    const missing = missingOfHost(host);
+    const missing = missingHostMembers(host);
     // If the host uses the TypeORM adapter, each of its transactions belongs to a data source, and the data source's patches see it.
     const record = typeorm && isManager(tx) ? watchSource(sourceOf(tx)) : undefined;
     if (record !== undefined) record.hostContext = { manager: () => host.tx };

@@ -4,7 +4,7 @@
  */
 import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
-import { FIFTEEN_MINUTES, RECENT, usualDuration } from '../../core/diagnostics/call-history.js';
+import { FIFTEEN_MINUTES, RECENT_MS, usualDuration } from '../../core/diagnostics/call-history.js';
 import { isOverlong } from '../../contracts/keys/lock-key.js';
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { MAX_LISTED, type ListedProcess, type ListedWaiter } from '../../contracts/lock-list.js';
@@ -23,7 +23,7 @@ import {
   type LockView,
   type TemplateStats,
 } from './model/lock-view.js';
-import { responseFromNotices, MAX_NOTICES, postersOf } from './trouble-notices.js';
+import { responseFromNotices, MAX_NOTICES, parseNotices } from './trouble-notices.js';
 import type { Coverage, StoreState } from './model/dashboard.types.js';
 import { respondTo } from './process-report.js';
 import {
@@ -139,7 +139,7 @@ export async function takeSnapshot(
   const reading =
     notices && awaitOrTimeOut(notices.read(), listTimeout).catch((error: Error) => void (failure = error));
   const posted = (reading && (await reading)) ?? [];
-  const posters = postersOf(posted, calls, otherStrategies);
+  const posters = parseNotices(posted, calls, otherStrategies);
   const ask = async <Kind extends Answer>(
     question: Question,
     sample: Kind,
@@ -269,7 +269,7 @@ export async function takeSnapshot(
     isUnchecked && key === undefined
       ? `Not all locks of the strategy "${name}" could be checked and counted. Search for a key to check it.`
       : undefined;
-  const silent = key === undefined ? silentHolderTextOf(views, () => postersOf(posted)) : undefined;
+  const silent = key === undefined ? silentHolderTextOf(views, () => parseNotices(posted)) : undefined;
   // The store has just responded, so any recorded outage is over.
   if (calls !== undefined && failure === undefined) calls.historyOf(name).outage = undefined;
   return {
@@ -319,7 +319,7 @@ function relatedTo(views: readonly LockView[]): readonly string[] {
   return [
     ...shown.flatMap(({ waitsFor = [] }) => waitsFor),
     ...shown.flatMap(({ queue, timeouts = [] }) => [
-      ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT ? held : [])),
+      ...timeouts.flatMap(({ to, held = [] }) => (to < RECENT_MS ? held : [])),
       ...queue.flatMap(({ holds }) => holds.map((held) => held.key)),
     ]),
   ];

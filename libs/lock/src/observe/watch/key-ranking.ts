@@ -1,6 +1,6 @@
 import type { LockState } from '../../contracts/lock-strategy.js';
 import { matchesShape, type Summary } from './model/peer-protocol.js';
-import { MIN_STUCK } from './model/trouble-ranking.js';
+import { MIN_STUCK_MS } from './model/trouble-ranking.js';
 
 /*
  * Decides which keys are checked for trouble first. No process can tell by itself that a lock is stuck, because one process holds the lock
@@ -13,7 +13,7 @@ export const WANTED_WEIGHT = 1;
 /**
  * A key with a lower weight can't be stuck. A leader's followers give their key exactly this weight, because they wait for days on purpose.
  */
-export const MAY_BE_STUCK_WEIGHT = weightOfHold(MIN_STUCK);
+export const MAY_BE_STUCK_WEIGHT = weightOfHold(MIN_STUCK_MS);
 
 export function weightOfHold(held: number): number {
   return held / 1e9;
@@ -33,7 +33,7 @@ export function candidatesOf(
   for (const { keys } of summaries) for (const [key, weight] of keys) weigh(key, weight);
   for (const { key, holders, waiters } of listed) {
     const held = holders[0]?.heldFor ?? 0;
-    weigh(key, waiters.length > 0 ? WANTED_WEIGHT : weightOfHold(held), held > MIN_STUCK);
+    weigh(key, waiters.length > 0 ? WANTED_WEIGHT : weightOfHold(held), held > MIN_STUCK_MS);
   }
   return new Map([...weights].sort(([, one], [, other]) => other - one));
 }

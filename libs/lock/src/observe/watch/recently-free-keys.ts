@@ -1,5 +1,5 @@
 import { HELD_AT_LEAST, type LockState } from '../../contracts/lock-strategy.js';
-import { MIN_STUCK } from './model/trouble-ranking.js';
+import { MIN_STUCK_MS } from './model/trouble-ranking.js';
 
 /** How many keys are looked up in the store as one group. */
 const GROUP_SIZE = 100;
@@ -57,5 +57,5 @@ function timeUntilStuck(storeState: LockState | undefined): number {
   const ages = storeState.holders.map(({ name, heldFor = Infinity }) =>
     name === HELD_AT_LEAST ? 0 : heldFor,
   );
-  return MIN_STUCK - Math.max(0, ...ages);
+  return MIN_STUCK_MS - Math.max(0, ...ages);
 }

@@ -1,4 +1,4 @@
-import { RECENT, type CallHistory } from '../../core/diagnostics/call-history.js';
+import { RECENT_MS, type CallHistory } from '../../core/diagnostics/call-history.js';
 import type { CallSpec } from '../../core/call/call-spec.js';
 import type { LockTracker } from '../../core/diagnostics/lock-tracker.js';
 import type { PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
@@ -25,7 +25,7 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   const victims = new Set<string>();
   // Failures since the last granted lock count however old they are, because the next call would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
-  for (const { facts, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
+  for (const { keyRequest: facts, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
     const { key } = facts.event;
     if (own !== history || causes.has(key)) continue;
     if (!victims.has(key) && strategy?.lacksConnection?.(key) !== true) continue;
@@ -50,17 +50,17 @@ function slowCallsOf(
     const transaction = call.lease?.transaction;
     if (call.history !== history || transaction === undefined || transaction.isForeign || call.isLost)
       continue;
-    causes.set(call.facts.event.key, 'held');
-    counted.add(call.facts.call);
-    strategy = call.facts.strategy;
+    causes.set(call.keyRequest.event.key, 'held');
+    counted.add(call.keyRequest.call);
+    strategy = call.keyRequest.strategy;
   }
-  calls.waiting.forEach(({ facts, history: own, startedAt }) => {
+  calls.waiting.forEach(({ keyRequest: facts, history: own, startedAt }) => {
     const { key } = facts.event;
     const pooled: PooledStrategy = facts.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
     // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
-    const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT;
+    const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
     if (!isSlow || causes.has(key) || counted.has(facts.call) || !pooled.waitsWithConnection(key)) return;
     causes.set(key, 'awaited');
     counted.add(facts.call);

@@ -6,7 +6,7 @@
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
 import type { LockState } from '../../contracts/lock-strategy.js';
-import { LEADER, usualDuration } from '../../core/diagnostics/call-history.js';
+import { LEADER_LABEL, usualDuration } from '../../core/diagnostics/call-history.js';
 import type { CallList, TrackedLock, LockTracker } from '../../core/diagnostics/lock-tracker.js';
 import { LOST_WEIGHT, MAY_BE_STUCK_WEIGHT, WANTED_WEIGHT, weightOfHold } from './key-ranking.js';
 import { callMatcher } from './model/key-search.js';
@@ -37,7 +37,7 @@ export const MAX_NOTICES = 50;
 const MAX_CALLS = 5;
 
 /** The name shown for a holder that has no notice, although calls wait for its lock. The holder is new, or its process posts no notices. */
-export const UNREPORTED = 'a call that its process has not reported';
+export const UNREPORTED_HOLDER = 'a call that its process has not reported';
 
 /**
  * The notices that this process should post now about its locks of one strategy.
@@ -50,7 +50,7 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
   const since = now - MIN_TROUBLE_MS;
   const lasting = (list: CallList): readonly TrackedLock[] =>
     [...list.before(since)].filter((call) => call.history === history);
-  const keyOf = ({ facts }: TrackedLock): string => facts.event.key;
+  const keyOf = ({ keyRequest: facts }: TrackedLock): string => facts.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
   // Leaders and their followers come last, because they hold and wait forever, and could push a stuck lock over the limit.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
@@ -101,7 +101,7 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
  * @param others - the reader's other strategies. They may use the same table, and their notices are skipped, because they list them
  *   themselves.
  */
-export function postersOf(
+export function parseNotices(
   posted: readonly PostedNotice[],
   own?: LockTracker,
   others: readonly string[] = [],
@@ -144,7 +144,7 @@ export function responseFromNotices(
 }
 
 /** The state of one lock, for a reader that has only notices. If several notices name a holder, the highest token is the latest holder. */
-export function stateFrom(posters: readonly KeysAnswer[], key: string): LockState {
+export function lockStateFromNotices(posters: readonly KeysAnswer[], key: string): LockState {
   const reports = posters.flatMap(({ keys, pid, host }) => {
     const nameOf = ({ label }: Pick<WaiterReport, 'label'>): string =>
       `${label} in process ${pid} on ${host}`;
@@ -166,7 +166,7 @@ export function stateFrom(posters: readonly KeysAnswer[], key: string): LockStat
   return {
     key,
     held: hasOther || holders.length > 0,
-    holders: hasOther ? [{ name: UNREPORTED }] : holders,
+    holders: hasOther ? [{ name: UNREPORTED_HOLDER }] : holders,
     waiters,
   };
 }
@@ -174,7 +174,7 @@ export function stateFrom(posters: readonly KeysAnswer[], key: string): LockStat
 function weightOf({ holders, waiters, turnedAway, lost, starves, waiterStarves }: KeyReport): number {
   if ((lost ?? starves ?? waiterStarves) !== undefined || holders.some(({ isLost }) => isLost))
     return LOST_WEIGHT;
-  if (waiters.at(0)?.label === LEADER) return MAY_BE_STUCK_WEIGHT;
+  if (waiters.at(0)?.label === LEADER_LABEL) return MAY_BE_STUCK_WEIGHT;
   if (waiters.length + turnedAway.length > 0) return WANTED_WEIGHT + (waiters.at(0)?.waited ?? 0);
   return weightOfHold(holders.at(0)?.held ?? 0);
 }

@@ -1,11 +1,11 @@
 /** `leaseLock()`, the public factory that makes a strategy of a user's `LeaseStore`, and the options that it shares with `sqlLock()`. */
-import { named, withMetadata } from '../../contracts/internal/factory-metadata.js';
+import { withStrategyName, withMetadata } from '../../contracts/internal/factory-metadata.js';
 import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
 import { checkDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
-import { fromText, type Settings } from '../../contracts/options/settings.js';
-import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
+import { parseSettings, type Settings } from '../../contracts/options/settings.js';
+import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import type { LeaseStore } from './lease-store.js';
 import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
 
@@ -59,19 +59,19 @@ export function leaseLock(
   const settings = leaseSettingsOf('leaseLock', options);
   if (typeof createStore !== 'function') throw noStore();
   return withMetadata({ resources: settings.resources }, (nest) => {
-    logOptionWarnings(missingUnits('leaseLock', options));
+    logOptionWarnings(missingUnitWarnings('leaseLock', options));
     const store: Partial<LeaseStore> | undefined = createStore(nest);
     const missing = (['take', 'renew', 'release'] as const).find(
       (name) => typeof store?.[name] !== 'function',
     );
     if (missing !== undefined) throw noStore(`, but its store has no ${missing}()`);
-    return named('leaseLock()', new LeaseStrategy(nest.strategy, store as LeaseStore, settings));
+    return withStrategyName('leaseLock()', new LeaseStrategy(nest.strategy, store as LeaseStore, settings));
   });
 }
 
 /** @throws {LockConfigurationError} an option has a wrong value. */
 export function leaseSettingsOf(where: string, given: Settings<LeaseLockOptions>): Required<LeaseSettings> {
-  const options = fromText<LeaseLockOptions>(given, {
+  const options = parseSettings<LeaseLockOptions>(given, {
     retryDelay: 'duration',
     timeout: 'duration',
     resources: 'list',

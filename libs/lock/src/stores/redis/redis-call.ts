@@ -7,7 +7,7 @@ import {
   LockUnavailableError,
   type LockErrorContext,
 } from '../../contracts/lock-error.js';
-import { LATE_ANSWER_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
+import { MIN_RESPONSE_TIME_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { Caller, Refusal } from './core/lock-core.types.js';
 import { AWAIT_REDIS_ADVICE } from './explain-failure.js';
 import { describeInstance } from './instance-id.js';
@@ -128,7 +128,7 @@ export class RedisCall implements Caller, StrategyLease {
     const timeOut = (): void => {
       if (this.reject === undefined) return;
       const now = route.clock.now();
-      const earliest = this.request.isRestOfWait === true ? this.startedAt + LATE_ANSWER_MS : now;
+      const earliest = this.request.isRestOfWait === true ? this.startedAt + MIN_RESPONSE_TIME_MS : now;
       const endsAt =
         replyBy ?? Math.max(earliest, now + Math.min(this.unsentFor + now - time, REPLY_TIMEOUT_MS));
       if (now + REPLY_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));

@@ -35,7 +35,7 @@ import {
   errorText,
   hasCode,
   isAccountLocked,
-  isAnswerOfServer,
+  isServerResponse,
   isOverHourlyLimit,
   isRefusedLogin,
   NO_PUBLIC_KEY,
@@ -140,7 +140,7 @@ export class SqlStore implements AdvisingStore {
     if (isServerFull(failure)) return `Calls work again when ${this.name} has a free connection.`;
     if (failure instanceof Error && failureIn(this.driver, failure.cause) === 'read-only')
       return 'Unless a failover is under way, give sqlLock() the address of the primary.';
-    if (this.ready !== undefined || isAnswerOfServer(failure)) return undefined;
+    if (this.ready !== undefined || isServerResponse(failure)) return undefined;
     return `Calls work again when ${this.name} does. If it is running, check the address and TLS settings of sqlLock().`;
   }
 

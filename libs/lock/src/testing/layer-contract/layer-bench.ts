@@ -2,7 +2,7 @@
 import { Module, type INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import {
-  LeaseAround,
+  ForwardingLease,
   LockStrategy,
   type LockRequest,
   type StrategyContext,
@@ -38,7 +38,7 @@ export class FencedMemory extends LockStrategy {
   }
 }
 
-class FencedLease extends LeaseAround {
+class FencedLease extends ForwardingLease {
   constructor(
     lease: StrategyLease,
     private readonly own: number,

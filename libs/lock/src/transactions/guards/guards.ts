@@ -12,7 +12,7 @@ import { commitUnlessFirstWrite, sendUnlessFirstWrite } from './lost-lock.js';
 import { unlessRefused, type SentStatement } from './sent-statement.js';
 import { refusalOfStrayWrite } from './stray-writes.js';
 
-export type { Ask, OwnTransaction, SentStatement } from './sent-statement.js';
+export type { Ask, ApplicationTransaction, SentStatement } from './sent-statement.js';
 
 /** Checks a statement in the client's lowest sending method. A statement that comes from a gate was checked there, and is just sent. */
 export function sendGuarded<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {

@@ -9,7 +9,7 @@ import type { Statement } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
 import { errorText, hasCode } from '../../sql/failures.js';
-import { askFunctionsIfAllowed, mayCall, mayCallAny } from '../../sql/functions.js';
+import { queryFunctionsIfAllowed, mayCall, mayCallAny } from '../../sql/functions.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import { namesIn } from '../../sql/statements.js';
 import { effectOf } from '../../sql/statement-effects.js';
@@ -81,7 +81,7 @@ export class JoinedFailures {
     const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
     // The list of writing functions is queried before the query is sent, because an aborted transaction can't run a query any more.
     if (hasDoubts && link.source !== undefined)
-      link.source.functions ??= await askFunctionsIfAllowed('postgres', async (sql) => link.send?.(sql));
+      link.source.functions ??= await queryFunctionsIfAllowed('postgres', async (sql) => link.send?.(sql));
     try {
       return await send();
     } catch (error) {

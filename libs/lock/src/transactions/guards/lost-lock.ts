@@ -53,7 +53,7 @@ export function commitUnlessFirstWrite<T>(
 
 function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
   // A strategy may keep its locks in the application's database. Its statements, such as the release, are no writes of the call.
-  if (currentFrame()?.isAskingStore === true) return [];
+  if (currentFrame()?.isStoreRequest === true) return [];
   return callsAround().filter((call) => !call.isDone && !writesOf(call).hasCertainWrite(joined));
 }
 

@@ -3,9 +3,9 @@
  * `SELECT create_order()`, the database is queried for its functions.
  */
 import type { Statement } from '../../contracts/data-layer.js';
-import { askFunctionsIfAllowed, mayCall } from '../../sql/functions.js';
+import { queryFunctionsIfAllowed, mayCall } from '../../sql/functions.js';
 import { namesIn, type SqlFamily } from '../../sql/statements.js';
-import { runAsOwn } from '../state/statement-context.js';
+import { runAsInternal } from '../state/statement-context.js';
 import type { Transaction } from '../state/transaction.js';
 import { effectOf } from '../../sql/statement-effects.js';
 
@@ -20,15 +20,15 @@ export interface SentStatement {
   /** Sends a query on the same connection as the statement, if the statement has a connection yet. */
   readonly ask?: Ask | undefined;
   /** The open transaction that the application has begun on the statement's connection. */
-  readonly own?: OwnTransaction | undefined;
+  readonly own?: ApplicationTransaction | undefined;
   /** The transaction of a transactional call, if the statement runs in one. */
   readonly joined?: Transaction | undefined;
   /** Whether the statement comes from the client of a data layer, or from a copy of that client. The argument is `LayerSource.client`. */
-  isOf?(client: object): boolean;
+  isFromClient?(client: object): boolean;
 }
 
 /** What the guards know about a transaction that the application has begun. */
-export interface OwnTransaction {
+export interface ApplicationTransaction {
   /** When the database transaction began, by `performance.now()`. Set if that is before its {@link transaction} object was created. */
   readonly begunAt?: number;
   /** The library's object for the transaction. Undefined while the transaction can't keep a lock. */
@@ -73,6 +73,6 @@ export async function loadWriteTest({
   family,
   ask,
 }: Pick<SentStatement, 'family' | 'ask'>): Promise<(write: string) => boolean> {
-  const functions = family && ask && (await runAsOwn(() => askFunctionsIfAllowed(family, ask)));
+  const functions = family && ask && (await runAsInternal(() => queryFunctionsIfAllowed(family, ask)));
   return (write) => write === CERTAIN_WRITE || functions === undefined || mayCall(write, functions);
 }

@@ -15,13 +15,13 @@ import type { SentStatement } from './sent-statement.js';
  * without that row.
  */
 export function refusalOfStrayWrite(sent: SentStatement): Error | undefined {
-  if (sent.isOf === undefined || currentFrame()?.isAskingStore === true) return undefined;
+  if (sent.isFromClient === undefined || currentFrame()?.isStoreRequest === true) return undefined;
   const mustJoin = (level: LevelFrame): boolean => {
     const { source, family } = level.transaction.link;
     if (!level.joinsAllQueries || !level.transaction.isOpen || family === undefined) return false;
     return (
       source?.client !== undefined &&
-      sent.isOf?.(source.client) === true &&
+      sent.isFromClient?.(source.client) === true &&
       !source.isSuspended &&
       levelAround(source) === level
     );

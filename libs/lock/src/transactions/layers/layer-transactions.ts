@@ -9,8 +9,8 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { fromText, type Settings } from '../../contracts/options/settings.js';
-import { missingUnits, logOptionWarnings } from '../../contracts/options/option-warnings.js';
+import { parseSettings, type Settings } from '../../contracts/options/settings.js';
+import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import type { DatabaseUser } from '../../sql/databases.js';
 import { FencedLayer } from './fenced-layer.js';
 import { DEFAULT_WAIT_TIME_MS } from './layer-link.js';
@@ -62,11 +62,11 @@ export function waitTimeOf(
   others: object = {},
 ): number {
   const where = user.replace('()', '');
-  const options = fromText<DataLayerOptions>(settings, { waitTime: 'duration' });
+  const options = parseSettings<DataLayerOptions>(settings, { waitTime: 'duration' });
   checkKnownOptions(where, options, { waitTime: true, ...others }, '');
   const { waitTime = DEFAULT_WAIT_TIME_MS } = options;
   checkDuration(where, 'waitTime', waitTime, { least: 1 });
-  logOptionWarnings(missingUnits(where, settings));
+  logOptionWarnings(missingUnitWarnings(where, settings));
   return Math.ceil(waitTime);
 }
 

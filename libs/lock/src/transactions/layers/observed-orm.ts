@@ -13,7 +13,7 @@ import { placeIn } from '../handle-registry.js';
 import { TransactionSource } from '../state/transaction-source.js';
 import { Transaction } from '../state/transaction.js';
 import { ormsWithLayer } from './layer-observer.js';
-import type { WatchedTransaction } from './observed-transaction.js';
+import type { ObservedTransaction } from './observed-transaction.js';
 
 /** How to find an ORM's transaction other than by a callback around the running code. */
 export interface OrmContext {
@@ -21,13 +21,13 @@ export interface OrmContext {
    * The outermost transaction that the ORM shows the running code, or a transaction among the arguments of a locked method. `unseen` means
    * that there is a transaction, but the library would not learn of its end.
    */
-  current(args: readonly unknown[]): WatchedTransaction | 'unseen' | undefined;
+  current(args: readonly unknown[]): ObservedTransaction | 'unseen' | undefined;
   leave?<T>(work: () => T): T;
 }
 
 interface Callback {
-  readonly orm: WatchedOrm;
-  readonly own: WatchedTransaction;
+  readonly orm: ObservedOrm;
+  readonly own: ObservedTransaction;
 }
 
 const watched = processGlobal('watched-orms', () => new WeakMap<object, object>());
@@ -39,13 +39,13 @@ const watched = processGlobal('watched-orms', () => new WeakMap<object, object>(
 const callbacks = processGlobal('callbacks', () => new AsyncLocalStorage<readonly Callback[] | undefined>());
 
 /** Keeps the locks that are taken inside an ORM's transaction until that transaction ends. */
-export class WatchedOrm implements AmbientContext {
+export class ObservedOrm implements AmbientContext {
   private readonly source = new TransactionSource();
   private readonly context: OrmContext;
 
   private constructor(
     private readonly identity: object,
-    listen: (watcher: WatchedOrm) => OrmContext,
+    listen: (watcher: ObservedOrm) => OrmContext,
   ) {
     this.context = listen(this);
   }
@@ -54,9 +54,9 @@ export class WatchedOrm implements AmbientContext {
    * @param identity - the object by which the ORM's data layer is found, if the ORM has one or gets one later
    * @param listen - adds the hooks to the ORM. It is called once per ORM.
    */
-  static watch(identity: object, listen: (watcher: WatchedOrm) => OrmContext): void {
+  static watch(identity: object, listen: (watcher: ObservedOrm) => OrmContext): void {
     if (watched.has(identity) || ormsWithLayer.has(identity)) return;
-    watched.set(identity, addContext(new WatchedOrm(identity, listen)));
+    watched.set(identity, addContext(new ObservedOrm(identity, listen)));
   }
 
   /** Whether the ORM has got a data layer meanwhile. If so, that layer sees the transactions, and this class steps aside. */
@@ -65,7 +65,7 @@ export class WatchedOrm implements AmbientContext {
   }
 
   /** Runs the callback of a transaction. */
-  enter<T>(own: WatchedTransaction, work: () => T): T {
+  enter<T>(own: ObservedTransaction, work: () => T): T {
     const open = callbacks.getStore()?.filter((each) => !each.own.hasEnded) ?? [];
     return callbacks.run([...open, { orm: this, own }], work);
   }
@@ -107,7 +107,7 @@ export class WatchedOrm implements AmbientContext {
     return placements.reduce((outer, inner) => (work) => outer(() => inner(work)));
   }
 
-  private transactionOf(own: WatchedTransaction): Transaction {
+  private transactionOf(own: ObservedTransaction): Transaction {
     const isAmong = (values: readonly unknown[]): boolean => this.context.current(values) === own;
     const { source } = this;
     const { rawLevels } = own;
@@ -117,18 +117,21 @@ export class WatchedOrm implements AmbientContext {
 }
 
 /** The transactions that were begun without a callback, by their `tx`. */
-export const begunByHand = processGlobal('begun-by-hand', () => new WeakMap<object, WatchedTransaction>());
+export const manualTransactionsByHandle = processGlobal(
+  'begun-by-hand',
+  () => new WeakMap<object, ObservedTransaction>(),
+);
 
 /**
  * A library such as nestjs-cls begins its transactions on an observed client, so both would report the same transaction. Call this just
  * before that library begins one. Then call the returned function inside the client's callback, or with the `tx` of a manual transaction.
  * The client's observer then leaves the transaction to that library.
  */
-export function claimNextTransaction(): (tx: unknown) => WatchedTransaction | undefined {
+export function claimNextTransaction(): (tx: unknown) => ObservedTransaction | undefined {
   const before = callbacks.getStore();
   return (tx) => {
     const now = callbacks.getStore();
-    const newest = now === before ? begunByHand.get(tx as object) : now?.at(-1)?.own;
+    const newest = now === before ? manualTransactionsByHandle.get(tx as object) : now?.at(-1)?.own;
     if (newest !== undefined) newest.isClaimed = true;
     return newest;
   };

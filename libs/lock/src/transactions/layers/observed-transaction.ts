@@ -7,7 +7,7 @@ import {
   commitGuarded,
   sendGuarded,
   type Ask,
-  type OwnTransaction,
+  type ApplicationTransaction,
   type SentStatement,
 } from '../guards/guards.js';
 import {
@@ -17,7 +17,7 @@ import {
   refusalOfOldRead,
   takesSnapshot,
 } from '../guards/isolation.js';
-import { ownFrame, runAsOwn } from '../state/statement-context.js';
+import { internalFrame, runAsInternal } from '../state/statement-context.js';
 import { endOf, textOf } from '../query-gate.js';
 import { RawLevels } from '../state/raw-savepoints.js';
 import type { Transaction } from '../state/transaction.js';
@@ -32,15 +32,15 @@ export interface ObservedTransactionInfo {
   readonly showsReads?: boolean;
 }
 
-export interface WatchedSent extends SentStatement {
+export interface ObservedStatement extends SentStatement {
   /** The transaction that the statement's connection is in, or was last in. */
-  readonly own?: WatchedTransaction | undefined;
+  readonly own?: ObservedTransaction | undefined;
 }
 
 /** Call this from the lowest sending method of a client. The library's own queries don't count as statements of the transaction. */
-export function sendWatched<T>(sent: WatchedSent, send: () => Promise<T>): Promise<T> {
+export function sendObserved<T>(sent: ObservedStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
-  if (own?.isOpen === true && ownFrame() === undefined) return own.send(sent, send);
+  if (own?.isOpen === true && internalFrame() === undefined) return own.send(sent, send);
   return sendGuarded(own === undefined ? sent : { ...sent, own: undefined }, send);
 }
 
@@ -48,7 +48,7 @@ export function sendWatched<T>(sent: WatchedSent, send: () => Promise<T>): Promi
  * A transaction that the application has begun, and whose queries pass no gate. The library infers from its statements and their errors
  * whether the database has committed it.
  */
-export class WatchedTransaction implements OwnTransaction {
+export class ObservedTransaction implements ApplicationTransaction {
   readonly begunAt = performance.now();
   readonly cure =
     'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction, ' +
@@ -61,7 +61,7 @@ export class WatchedTransaction implements OwnTransaction {
   isClaimed = false;
   hasEnded = false;
   /** Whether the COMMIT or ROLLBACK has got its response. From then on, the connection may serve other code. */
-  isAnswered = false;
+  hasEndResponse = false;
   /** If set, the transaction is rolled back instead of committed, and its COMMIT rejects with this error. */
   deferredError: Error | undefined;
   isCommitted = false;
@@ -82,7 +82,7 @@ export class WatchedTransaction implements OwnTransaction {
   }
 
   get isOpen(): boolean {
-    return !this.hasEnded && !this.isAnswered;
+    return !this.hasEnded && !this.hasEndResponse;
   }
 
   send<T>(given: SentStatement, send: () => Promise<T>): Promise<T> {
@@ -113,14 +113,14 @@ export class WatchedTransaction implements OwnTransaction {
       if (isCommit)
         await this.beforeCommit(ask).catch(async (refusal: Error) => {
           this.deferredError = refusal;
-          await runAsOwn(() => ask('ROLLBACK'));
+          await runAsInternal(() => ask('ROLLBACK'));
           throw refusal;
         });
       const response = await send();
       this.isCommitted = isCommit;
       return response;
     } finally {
-      this.isAnswered = true;
+      this.hasEndResponse = true;
       this.isRolledBack ||= !this.isCommitted;
     }
   }
@@ -134,7 +134,7 @@ export class WatchedTransaction implements OwnTransaction {
   async beforeCommit(ask = this.begun.ask): Promise<void> {
     const { family } = this;
     if (this.hasFailedQuery && family === 'postgres' && this.transaction?.root.ended.isAwaited === true)
-      await runAsOwn(() => ask('SELECT 1')).catch(() => (this.isRolledBack = true));
+      await runAsInternal(() => ask('SELECT 1')).catch(() => (this.isRolledBack = true));
     this.hasFailedQuery = false;
     this.transaction?.checkLocks();
     await commitGuarded(
@@ -187,7 +187,7 @@ export class WatchedTransaction implements OwnTransaction {
     if (!this.mayHaveRead) return false;
     // If the transaction names no level, only MySQL and MariaDB are queried, because only they have REPEATABLE READ by default.
     const mustAsk = !this.isolation && family === 'mysql';
-    if (mustAsk) this.defaultIsolation ??= runAsOwn(() => begun.ask(ASK_ISOLATION.mysql)).then(rowsOf);
+    if (mustAsk) this.defaultIsolation ??= runAsInternal(() => begun.ask(ASK_ISOLATION.mysql)).then(rowsOf);
     return keepsSnapshot(mustAsk ? await this.defaultIsolation : this.isolation, 'mysql');
   }
 

@@ -25,7 +25,7 @@ import { LOCK_WAIT_TIMEOUT } from '../../sql/mysql-family/mysql-family.js';
 import { IN_FAILED_TRANSACTION } from '../../sql/postgres/postgres.js';
 import type { SqlFamily } from '../../sql/statements.js';
 import {
-  afterTheCommit,
+  markAsAfterCommit,
   asLockError,
   rollbackExtentOf,
   ENDED_BY_STATEMENT,
@@ -33,7 +33,7 @@ import {
   failedQuery,
   isOutsideTransaction,
   isSocketErrorOfPostgresJs,
-  isUnanswered,
+  isPgQueryTimeout,
   rolledBack,
   unconfirmedCommit,
   unusableConnection,
@@ -120,7 +120,7 @@ export class Ending {
   }
 
   /** Runs work in a transaction that the client begins and ends around a callback, as in `db.transaction(async (tx) => …)`. */
-  async around<T, Args extends unknown[]>(
+  async runInCallback<T, Args extends unknown[]>(
     begin: (callback: (...args: Args) => Promise<T>) => Promise<T>,
     work: (...args: Args) => Promise<T>,
   ): Promise<T> {
@@ -157,7 +157,7 @@ export class Ending {
       return result;
     } catch (error) {
       isClosed = endsSession(error);
-      if (isOfLock && transaction.isCommitted) throw afterTheCommit(error);
+      if (isOfLock && transaction.isCommitted) throw markAsAfterCommit(error);
       // postgres.js rejects as soon as its connection closes, while the callback still runs. The transaction counts as lost, so that the
       // callback sends nothing more on that connection.
       if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && isClosed) {
@@ -210,8 +210,9 @@ export class Ending {
 
   private failCheck(response: unknown): void {
     const { transaction } = this;
-    if (transaction.link.lockedIn !== undefined) throw this.lose(this.lossShownBy(response));
-    if (response instanceof LockError || (transaction.isUnderLock && isUnanswered(response))) throw response;
+    if (transaction.link.lockedFamily !== undefined) throw this.lose(this.lossShownBy(response));
+    if (response instanceof LockError || (transaction.isUnderLock && isPgQueryTimeout(response)))
+      throw response;
     // PostgreSQL has aborted a transaction without fences, and will turn its COMMIT into a rollback. That is no error without the library,
     // so nothing is thrown. The transaction only counts as undone, so that `afterCommit()` doesn't run its work.
     if (hasCode(response, IN_FAILED_TRANSACTION)) transaction.abandon();
@@ -237,7 +238,7 @@ export class Ending {
 
   /** The error for a failed COMMIT. If the application has begun the transaction, it gets its client's error, as without the library. */
   private failCommit(error: unknown): unknown {
-    const { begunBy, lockedIn } = this.transaction.link;
+    const { begunBy, lockedFamily: lockedIn } = this.transaction.link;
     if (lockedIn === undefined || error instanceof LockError) return error;
     // The server has rejected the COMMIT, as for a deferred constraint. So it is certain that nothing is stored.
     if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;
@@ -330,7 +331,7 @@ export class Ending {
    * neither the cause nor a remedy, so this returns a `LockLostError` with both, for a call that was rolled back. If an ORM has copied the
    * error, the copy is recognized by its code. Returns undefined for any other error.
    */
-  explainRefusal(error: unknown, key: string | undefined): LockLostError | undefined {
+  explainAbortedError(error: unknown, key: string | undefined): LockLostError | undefined {
     const isCopy = (error as { readonly code?: unknown } | undefined)?.code === IN_FAILED_TRANSACTION;
     if (!isCopy && this.abortedErrors?.has(error) !== true) return undefined;
     const { reason, remedy } = this.lossOfLevel;
@@ -344,7 +345,7 @@ export class Ending {
    * @param failure - the error of the statement just before the check
    */
   private lossShownBy(response: unknown, failure?: unknown): Loss {
-    const { lockedIn, family } = this.transaction.link;
+    const { lockedFamily: lockedIn, family } = this.transaction.link;
     if (hasCode(response, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
     if (isOutsideTransaction(response))
       return hasCode(failure, LOCK_WAIT_TIMEOUT) ? failedQuery(failure, 'mysql') : ENDED_BY_STATEMENT;
@@ -369,7 +370,7 @@ export class Ending {
    */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;
-    const isCertain = link.begunBy === 'application' && link.lockedIn !== undefined && !this.mayBeStored;
+    const isCertain = link.begunBy === 'application' && link.lockedFamily !== undefined && !this.mayBeStored;
     return isCertain && error instanceof LockLostError && error === (this.transaction.failure ?? this.loss)
       ? rolledBack(error)
       : error;

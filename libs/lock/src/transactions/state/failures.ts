@@ -11,7 +11,7 @@ import {
   LockLostError,
   UNCONFIRMED_COMMIT,
 } from '../../contracts/lock-error.js';
-import { errorText, hasCode, isAnswerOfServer, wrappedErrorsOf } from '../../sql/failures.js';
+import { errorText, hasCode, isServerResponse, wrappedErrorsOf } from '../../sql/failures.js';
 import {
   DEADLOCK,
   ENDED_EARLY,
@@ -51,7 +51,7 @@ export function isRejectedByServer(error: unknown): boolean {
   return (
     !isOfDriver &&
     !endsSession(error) &&
-    (isAnswerOfServer(error) || rollbackExtentOf(error, 'postgres') === 'level')
+    (isServerResponse(error) || rollbackExtentOf(error, 'postgres') === 'level')
   );
 }
 
@@ -108,7 +108,7 @@ export function isSocketErrorOfPostgresJs(error: unknown): boolean {
  *
  * With Knex, a query that waits for the pool can fail when another call's BEGIN or ROLLBACK times out.
  */
-export function isUnanswered(error: unknown): boolean {
+export function isPgQueryTimeout(error: unknown): boolean {
   return wrappedErrorsOf(error).some(({ message }) => String(message).endsWith(READ_TIMEOUT));
 }
 
@@ -117,7 +117,7 @@ export function isUnanswered(error: unknown): boolean {
  * that connection, so the library can't close it.
  */
 export function warnOfLateBegin(source: TransactionSource, error: unknown): void {
-  if (!isUnanswered(error)) return;
+  if (!isPgQueryTimeout(error)) return;
   source.warnOnce(
     "A BEGIN has timed out by pg's query_timeout, and its connection is back in the pool. If the BEGIN still arrives, later writes on " +
       'that connection succeed, but may never be stored. Restart this process, and set statement_timeout with ALTER ROLE instead: see ' +
@@ -208,7 +208,7 @@ export function withAdvice(error: LockLostError, advice: string): LockLostError 
  * For a hook that throws after the COMMIT. Adds to the hook's error that the transaction was committed. Otherwise a caller that retries
  * would do its work twice.
  */
-export function afterTheCommit(error: unknown, hook = 'a hook after the commit'): unknown {
+export function markAsAfterCommit(error: unknown, hook = 'a hook after the commit'): unknown {
   const note = ` (in ${hook}: the transaction was committed)`;
   if (error instanceof Error && !error.message.endsWith(note))
     Reflect.set(error, 'message', error.message + note);

@@ -12,7 +12,7 @@ interface EndingSteps {
    * The kind of database, set once a transactional call or a lock of `typeormLock()` is in the transaction, even without a fence. From then
    * on, the gate rejects any statement that would end the transaction.
    */
-  readonly lockedIn?: SqlFamily | undefined;
+  readonly lockedFamily?: SqlFamily | undefined;
   /** The name of the lock's strategy, for errors. */
   readonly strategy?: string | undefined;
   /** Whether the COMMIT is sent without waiting for un-awaited work, because the transaction's queries don't pass the queue. */

@@ -17,7 +17,7 @@ describe('the watch of a pool', () => {
     (hooks, limit, runsQuery) => {
       const [pool, giveUp] = [new PoolMonitor(), jest.fn()];
       let next: object;
-      pool.live = {
+      pool.probe = {
         size: () => 4,
         hasQueue: () => true,
         nextRequest: () => next,
@@ -25,7 +25,7 @@ describe('the watch of a pool', () => {
       };
       for (let count = 0; count < hooks; count += 1) {
         const call = pool.beginCall({});
-        call.giveUp = giveUp;
+        call.giveUpConnection = giveUp;
         call.hookWaits = [() => true];
       }
       for (next of [{}, {}, {}]) jest.advanceTimersByTime(limit);

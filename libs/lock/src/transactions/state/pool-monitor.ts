@@ -12,7 +12,7 @@ export interface ConnectedCall {
    * Closes the call's connection, to free its place in the pool. Set while the transaction has ended, and only the hooks that run at its
    * end (**end hooks**) still keep the connection.
    */
-  giveUp?: (() => unknown) | undefined;
+  giveUpConnection?: (() => unknown) | undefined;
   /** One function for each piece of work that the call's end hooks have started. It tells whether the work is waiting for a connection. */
   hookWaits?: (() => boolean)[] | undefined;
   /** Milliseconds for which work of the end hooks has waited for a connection, while the pool stood still. */
@@ -42,7 +42,7 @@ export interface PoolProbe {
  * standstill of the pool's queue shows that.
  */
 export class PoolMonitor {
-  live: PoolProbe | undefined;
+  probe: PoolProbe | undefined;
   private statedSize: number | undefined;
   private readonly waitingTransactions = new Set<object>();
   /** When the transactions that wait for locks may last have filled the pool, by `performance.now()`. */
@@ -57,7 +57,7 @@ export class PoolMonitor {
 
   /** The most connections that the pool opens. Undefined if the client doesn't report that. */
   get size(): number | undefined {
-    return this.live?.size() ?? this.statedSize;
+    return this.probe?.size() ?? this.statedSize;
   }
 
   set size(size: number | undefined) {
@@ -88,13 +88,13 @@ export class PoolMonitor {
     const call = this.calls.get(transaction);
     if (call === undefined) return;
     call.isOver = true;
-    call.giveUp = call.hookWaits = undefined;
+    call.giveUpConnection = call.hookWaits = undefined;
     this.calls.delete(transaction);
     this.recordActivity();
   }
 
   private recordActivity(): void {
-    if (this.live?.hasQueue() === true) return void (this.queueWatch ??= this.watchQueue(this.live));
+    if (this.probe?.hasQueue() === true) return void (this.queueWatch ??= this.watchQueue(this.probe));
     this.activeAt = performance.now();
     if (this.timer === undefined) this.checkForHang();
   }
@@ -130,7 +130,7 @@ export class PoolMonitor {
     const limit = waiting.length > size / 2 ? STANDSTILL_OF_HOOKS_MS : STANDSTILL_MS;
     for (const call of waiting) call.hookWaitedMs += CHECK_INTERVAL_MS;
     if (waiting.some(({ hookWaitedMs }) => hookWaitedMs >= limit))
-      for (const call of waiting) call.giveUp?.();
+      for (const call of waiting) call.giveUpConnection?.();
   }
 
   /** For a pool whose queue can't be read. Warns if calls may fill the pool, and none of them has made progress for a long time. */

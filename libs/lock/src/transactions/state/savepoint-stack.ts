@@ -1,7 +1,7 @@
 /** Sends the statements that begin, release and roll back the savepoints of a transaction. */
 import { Logger } from '../../utils/logger.js';
 import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
-import { askFunctions, mayCall } from '../../sql/functions.js';
+import { queryFunctions, mayCall } from '../../sql/functions.js';
 import type { ConnectionQueue } from './connection-queue.js';
 import { Level, type SavepointMaker } from './level.js';
 import type { Link } from './link.js';
@@ -117,7 +117,7 @@ export class SavepointStack {
   async askFunctions(): Promise<readonly string[]> {
     const { link } = this.owner;
     if (link.family === undefined) return [];
-    const functions = await askFunctions(link.family, async (sql) => link.send?.(sql));
+    const functions = await queryFunctions(link.family, async (sql) => link.send?.(sql));
     if (link.source !== undefined) link.source.functions = functions;
     return functions;
   }

@@ -11,7 +11,7 @@ interface InternalFrame extends Frame {
   readonly savepoint: Level | undefined;
 }
 
-export function runAsOwn<T>(work: () => T, savepoint?: Level): T {
+export function runAsInternal<T>(work: () => T, savepoint?: Level): T {
   const frame: InternalFrame = {
     outer: undefined,
     node: { kind: 'step', isOver: true },
@@ -21,7 +21,7 @@ export function runAsOwn<T>(work: () => T, savepoint?: Level): T {
   return runAt(frame, work);
 }
 
-export function ownFrame(): InternalFrame | undefined {
+export function internalFrame(): InternalFrame | undefined {
   const frame = currentFrame();
   return frame !== undefined && 'isOwn' in frame ? (frame as InternalFrame) : undefined;
 }
@@ -29,5 +29,5 @@ export function ownFrame(): InternalFrame | undefined {
 /** Whether the running code is part of a statement that has the connection. The end of the transaction waits for such code. */
 export function hasConnection(): boolean {
   const node = currentFrame()?.node;
-  return ownFrame() !== undefined || (node?.kind === 'step' && !node.isOver);
+  return internalFrame() !== undefined || (node?.kind === 'step' && !node.isOver);
 }

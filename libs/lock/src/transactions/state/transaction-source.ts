@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '../../utils/logger.js';
 import { missingMembersText } from '../../utils/private-members.js';
 import type { SqlFamily } from '../../sql/statements.js';
-import { askTenantCatalog, TenantCatalog } from '../../sql/tenant-catalog.js';
+import { queryTenantCatalog, TenantCatalog } from '../../sql/tenant-catalog.js';
 import { PoolMonitor } from './pool-monitor.js';
 
 /** The phrases that one ORM puts into messages that all ORMs share, so that a user of Knex gets no advice for TypeORM. */
@@ -81,7 +81,7 @@ export class TransactionSource {
 
   private async loadTenantCatalog(family: SqlFamily, send: (sql: string) => Promise<unknown>): Promise<void> {
     const askedAt = performance.now();
-    const catalog = await askTenantCatalog(family, send);
+    const catalog = await queryTenantCatalog(family, send);
     const life = Math.min(1_000 * (performance.now() - askedAt), 30 * CATALOG_TTL_MS);
     this.tenants = { catalog, until: askedAt + Math.max(life, CATALOG_TTL_MS) };
   }

@@ -224,7 +224,7 @@ export class Transaction implements TransactionScope {
    * There are two exceptions: the library has failed the transaction, or the level `isCutOff`. The code then goes on without knowing of the
    * rollback, and the rest of its writes would be stored without the earlier ones.
    */
-  hasRules(level = this.level): boolean {
+  hasLateWorkRules(level = this.level): boolean {
     return (
       this.isUnderLock ||
       this.failure !== undefined ||
@@ -240,7 +240,7 @@ export class Transaction implements TransactionScope {
    * credit would be stored alone. New transactional calls reject for the same reason.
    */
   refusesWrites(level = this.level): boolean {
-    return level.isUndone && this.hasRules(level);
+    return level.isUndone && this.hasLateWorkRules(level);
   }
 
   /** Records that a call requests a lock in this transaction. From then on, the transaction {@link hasLocks}. */
@@ -350,7 +350,7 @@ export class Transaction implements TransactionScope {
     this.mayHaveWritten ||= purpose === 'write';
     if (purpose === 'write' && level.rows !== 'written' && effectOf(statement) === 'rows')
       level.effective.rows = 'written';
-    const isWithoutLock = !this.hasRules(level);
+    const isWithoutLock = !this.hasLateWorkRules(level);
     const sharesSlot = isWithoutLock && this.link.needsOrder !== true;
     const request: ConnectionRequest = {
       purpose,

@@ -16,7 +16,7 @@ import { SETTINGS } from '../../sql/connection-settings.js';
 import type { TenantCatalog } from '../../sql/tenant-catalog.js';
 import type { Level } from '../state/level.js';
 import {
-  chainOf,
+  settingsChainOf,
   lastHookEntry,
   hasSameValue,
   type SettingEntry,
@@ -38,7 +38,7 @@ interface Context {
 /** The error for a query in this level, if an inherited setting may show it other rows. The connection must have the level's settings. */
 export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
   const { values } = context;
-  const chain = chainOf(level);
+  const chain = settingsChainOf(level);
   const shown = [...values.viewOf(level)].filter(([, { isHidden }]) => !isHidden);
   const custom = shown.filter(([name]) => name.includes('.'));
   if (custom.length === 0 || shown.length < 2) return undefined;

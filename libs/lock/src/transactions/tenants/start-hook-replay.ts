@@ -8,7 +8,7 @@
 import type { Statement } from '../../contracts/data-layer.js';
 import { setsConstants, type ChangedNames, type Query } from '../../sql/connection-settings.js';
 import { functionsCalledBy } from '../../sql/statements.js';
-import type { TenantCatalog, Use } from '../../sql/tenant-catalog.js';
+import type { TenantCatalog, SettingUse } from '../../sql/tenant-catalog.js';
 import { effectOf } from '../../sql/statement-effects.js';
 import type { Level } from '../state/level.js';
 import type { TransactionSource } from '../state/transaction-source.js';
@@ -20,7 +20,7 @@ import { lastHookEntry, hasSameValue, type SettingValues } from './setting-value
 interface Context {
   readonly values: SettingValues;
   namesOf(query: Query): Promise<ChangedNames>;
-  useOf(name: string | undefined): Promise<Use | undefined>;
+  useOf(name: string | undefined): Promise<SettingUse | undefined>;
   askCatalog(): Promise<TenantCatalog>;
   processDeferred(): Promise<void>;
 }

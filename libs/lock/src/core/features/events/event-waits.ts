@@ -13,7 +13,7 @@
  * - A method that has begun is never run again.
  * - `backlog.ts` keeps the waiting events within the heap, `Shutdown` ends their waits, and `drop-log.ts` logs the dropped events.
  */
-import { asFinalRefusal, isFinalRefusal } from '../../../contracts/internal/non-retryable-errors.js';
+import { markNonRetryable, isNonRetryable } from '../../../contracts/internal/non-retryable-errors.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/options/lock-options.js';
 import {
   LockBusyError,
@@ -260,14 +260,14 @@ function withWait(call: CallSpec, wait: EventWait, maxWait: number, now: number)
 const NO_ROOM = 'too many events are waiting in this process for the memory that is left';
 
 function noRoom({ key, strategy }: EventWait): LockError {
-  return asFinalRefusal(
+  return markNonRetryable(
     new LockUnavailableError(`${NO_ROOM}. See docs/edge-cases/events.md.`, { key, strategy }),
   );
 }
 
 function reasonOf(error: LockError, { isPatient }: EventWait, admission: Admission | undefined): string {
   if (error instanceof LockShutdownError) return 'the application shuts down';
-  if (admission === 'none' || (admission === 'one try' && (isFinalRefusal(error) || isTransient(error))))
+  if (admission === 'none' || (admission === 'one try' && (isNonRetryable(error) || isTransient(error))))
     return NO_ROOM;
   return admission && isPatient && isTransient(error)
     ? 'it got no lock in ten minutes'
@@ -281,5 +281,5 @@ function reasonOf(error: LockError, { isPatient }: EventWait, admission: Admissi
  */
 export function isTransient(error: unknown): boolean {
   const kinds = [LockBusyError, LockUnavailableError, LockLostError, StaleLockError];
-  return kinds.some((kind) => error instanceof kind) && !isFinalRefusal(error);
+  return kinds.some((kind) => error instanceof kind) && !isNonRetryable(error);
 }

@@ -9,7 +9,7 @@
  * A listener of `emitAsync()` counts as a part of its sender, but only while `emitAsync()` waits for it.
  */
 import { AsyncResource } from 'node:async_hooks';
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { LockStrategy } from '../../../contracts/lock-strategy.js';
 import { Logger } from '../../../utils/logger.js';
@@ -96,7 +96,11 @@ export function waitForSender(
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
       // If the event or the arguments contain this transaction, the listener wants to use it. The search stops here, because the
       // transaction would be over by the time a method further out ends.
-      if (isAmong(frame.transaction, given) ?? coordinator.carriedBy(given) === frame.transaction) break;
+      if (
+        isAmong(frame.transaction, given) ??
+        coordinator.findTransactionByHandle(given) === frame.transaction
+      )
+        break;
     }
   }
   return undefined;
@@ -164,7 +168,7 @@ function waitFor(
   key: string,
   own: readonly TreeNode[],
 ): Promise<unknown> {
-  const limit = Math.min(Math.max(MAX_STANDSTILL_MS, options.waitTime), LONGEST_TIMER);
+  const limit = Math.min(Math.max(MAX_STANDSTILL_MS, options.waitTime), MAX_TIMER_MS);
   const timer = setTimeout(() => {
     const message =
       `${blocker.node.label ?? 'A transaction'} fails: it has emitted an event, whose listener has waited ${Math.round(limit / 1_000)} s for its ` +

@@ -31,13 +31,13 @@ const MAX_ACTIVE_RUNS = 4;
  * - `skipped`: the claimed tick did not run, because the job's key was held.
  * - `claimed elsewhere`: some process has claimed a tick, and recorded no run. The tick stays due, because that process may have died.
  */
-export type JobFact =
+export type JobEventPayload =
   | { readonly kind: 'scheduled' | 'stopped' | 'disabled' }
   | { readonly kind: 'run'; readonly run: StoredRun; readonly ttl: number }
   | { readonly kind: 'skipped'; readonly run: StoredRun }
   | { readonly kind: 'claimed elsewhere'; readonly tick: number };
 
-export type JobEvent = JobFact & {
+export type JobEvent = JobEventPayload & {
   readonly job: JobName;
   /** The schedules of this process's other jobs with the same key. They tell the jobs' records apart if the methods have the same label. */
   readonly siblings: readonly string[];

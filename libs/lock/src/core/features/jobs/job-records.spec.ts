@@ -1,5 +1,5 @@
 import type { JobStore } from '../../../contracts/internal/job-store.js';
-import { afterEvent, type JobFact } from './job-events.js';
+import { afterEvent, type JobEventPayload } from './job-events.js';
 import { changeJobs } from './job-records.js';
 import { isMissed, recordOf } from './job-status.js';
 import { RecordWriter } from './record-writer.js';
@@ -11,7 +11,7 @@ const HOUR = 60 * MINUTE;
 const TTL = 10_000;
 const due = (hour: number) => ({ at: hour * HOUR, tick: { at: hour * HOUR, until: (hour + 1) * HOUR } });
 
-function run(hour: number, outcome: StoredRun['outcome']): JobFact {
+function run(hour: number, outcome: StoredRun['outcome']): JobEventPayload {
   const tick = hour * HOUR;
   const server = { host: 'a', pid: 1 };
   const endedAt = outcome === 'running' ? undefined : tick + 1;
@@ -20,7 +20,12 @@ function run(hour: number, outcome: StoredRun['outcome']): JobFact {
 }
 
 /** @param ahead - by how much the writer's clock is ahead of the store's */
-function tell(jobs: readonly StoredJob[], fact: JobFact, time: number, ahead = 0): readonly StoredJob[] {
+function tell(
+  jobs: readonly StoredJob[],
+  fact: JobEventPayload,
+  time: number,
+  ahead = 0,
+): readonly StoredJob[] {
   const at = time + ahead;
   const job = { label: 'Job.run', strategy: 'default', schedule: 'hourly' };
   const event = { ...fact, job, siblings: [], at, next: due(Math.floor(at / HOUR) + 1) };
@@ -90,9 +95,12 @@ describe('the record of a job', () => {
     };
     const writer = new RecordWriter(store, 'job');
     const job = { label: 'Job.run', strategy: 'default', schedule: 'hourly' };
-    const add = (fact: JobFact) => writer.add({ ...fact, job, siblings: [], at: Date.now(), next: null });
+    const add = (fact: JobEventPayload) =>
+      writer.add({ ...fact, job, siblings: [], at: Date.now(), next: null });
     await add(run(1, 'running'));
-    await Promise.all([1, 2].map((hour) => add({ ...run(hour, 'running'), kind: 'skipped' } as JobFact)));
+    await Promise.all(
+      [1, 2].map((hour) => add({ ...run(hour, 'running'), kind: 'skipped' } as JobEventPayload)),
+    );
 
     expect((await writer.read()).jobs.map(({ runs }) => runs)).toEqual([[]]);
   });

@@ -84,7 +84,7 @@ export class DataSourceRecord extends TransactionSource {
   constructor(readonly dataSource: Source) {
     super();
     this.family = familyOf(dataSource);
-    this.pool.live = {
+    this.pool.probe = {
       size: () => poolSizeOf(dataSource),
       hasQueue: () => poolQueueOf(dataSource) !== undefined,
       runsQuery: () => runsQuery(dataSource),

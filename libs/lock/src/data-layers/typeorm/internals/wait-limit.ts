@@ -1,5 +1,5 @@
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
-import { LATE_ANSWER_MS } from '../../../contracts/lock-strategy.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
+import { MIN_RESPONSE_TIME_MS } from '../../../contracts/lock-strategy.js';
 
 /**
  * Tracks how long one call may still wait, and ends the wait early when the call's signal aborts or the strategy shuts down.
@@ -62,7 +62,7 @@ export class WaitLimit {
    * time ends at most {@link MIN_RESPONSE_TIME_MS} after the `waitTime`.
    */
   allowLateResponse(): void {
-    this.lateResponseUntil = Math.min(this.waited, this.waitTime) + LATE_ANSWER_MS;
+    this.lateResponseUntil = Math.min(this.waited, this.waitTime) + MIN_RESPONSE_TIME_MS;
   }
 
   /** The timeout, in milliseconds, for the response to a statement that may wait `waitTime` inside the database. */
@@ -103,7 +103,7 @@ export class WaitLimit {
         giveUp(new ResponseTimeout(`no answer within ${Math.round(limit)} ms`));
       // After a pause of the process, Node runs timers before it reads the responses that have arrived. `setImmediate` lets those win.
       const onTimer = (): void => void setImmediate(rejectWithTimeout);
-      const timer = limit === Infinity ? undefined : setTimeout(onTimer, Math.min(limit, LONGEST_TIMER));
+      const timer = limit === Infinity ? undefined : setTimeout(onTimer, Math.min(limit, MAX_TIMER_MS));
       this.giveUp = giveUp;
       promise.then((value) => {
         stop();

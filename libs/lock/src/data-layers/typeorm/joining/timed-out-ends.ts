@@ -5,7 +5,7 @@
  * statement on its query runner.
  */
 import { Logger } from '../../../utils/logger.js';
-import { isUnanswered } from '../../../transactions/state/failures.js';
+import { isPgQueryTimeout } from '../../../transactions/state/failures.js';
 import type { DriverConnection } from '../drivers/driver.js';
 import { PG } from '../drivers/pg.js';
 import type { Runner } from '../internals/private-members.js';
@@ -35,7 +35,7 @@ export async function watchEnd(runner: Runner, end: string, response: Promise<un
       timedOutEnds.set(runner, { connection: open.connection, isRepeated: true });
     return result;
   } catch (error) {
-    if (!isUnanswered(error)) throw error;
+    if (!isPgQueryTimeout(error)) throw error;
     const connection = PG.wrap(await runner.connect());
     timedOutEnds.set(runner, {
       connection,

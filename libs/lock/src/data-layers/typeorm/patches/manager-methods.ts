@@ -40,7 +40,7 @@ export function runTransaction(
     );
   // On other databases, query runners are not patched, so the library sees the transaction only through its callback.
   if (record.family === undefined)
-    return new Transaction({ source: record, begunBy: 'application' }).ending.around(begin, work);
+    return new Transaction({ source: record, begunBy: 'application' }).ending.runInCallback(begin, work);
   const afresh = (): Promise<unknown> =>
     begin((own) => applicationLinkOf(own.queryRunner)?.run(() => work(own)) ?? work(own));
   const around = transactionAround(manager, record);

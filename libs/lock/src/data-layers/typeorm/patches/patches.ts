@@ -59,7 +59,7 @@
  * TypeORM's classes stay patched until the process exits.
  */
 import { isFirstPatch, wrapMethod } from '../../../utils/wrap-method.js';
-import { refusalOfPatches } from '../../../contracts/integrations.js';
+import { missingPatchesError } from '../../../contracts/integrations.js';
 import { processGlobal } from '../../../utils/process-global.js';
 import { ownerOf, unbound } from '../../../utils/provider-proxies.js';
 import { isInsideLock } from '../../../transactions/state/transaction.js';
@@ -330,7 +330,7 @@ export function patchForJoining(source: Source): DataSourceRecord {
     !patchedHere.has(prototypeOf(source.createEntityManager())) ||
     (record.family && !patchedHere.has(runnerPrototypeOf(source)))
   )
-    throw refusalOfPatches(
+    throw missingPatchesError(
       'This process has loaded nestjs-distributed-lock twice, and the other copy has patched TypeORM. Import LockModule, ' +
         'typeormLock() and typeormTransactions() in one package, and in one way: all by import, or all by require.',
     );

@@ -1,7 +1,7 @@
 /** The bodies of the patched methods of a `QueryRunner`. `patches.ts` says why each method is patched. */
 import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
-import { enterManual, hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
+import { enterManualTransaction, hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
 import { noteProgress } from '../../../core/call-tree/wait-graph.js';
 import { plainEndOf } from '../../../sql/statements.js';
 import { handleRegistry, type HandleTarget } from '../../../transactions/handle-registry.js';
@@ -58,7 +58,7 @@ export function noteBegin(
   );
   const { transaction } = link;
   registerTarget(runner, { transaction });
-  if (!isAroundCallback) enterManual(transaction, record, isConnected(runner) || isSaveOwnCode());
+  if (!isAroundCallback) enterManualTransaction(transaction, record, isConnected(runner) || isSaveOwnCode());
   return link;
 }
 

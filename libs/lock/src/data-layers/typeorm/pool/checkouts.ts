@@ -9,7 +9,7 @@ import { setImmediate } from 'node:timers/promises';
 import type { QueryRunner } from 'typeorm';
 import { callsAround } from '../../../core/call/holding-call.js';
 import { runAt } from '../../../core/call-tree/frames.js';
-import { errorText, isAnswerOfServer } from '../../../sql/failures.js';
+import { errorText, isServerResponse } from '../../../sql/failures.js';
 import { startingCall } from '../../../transactions/outside-work.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { hasIdleConnection, poolQueueOf, poolSizeOf } from '../internals/pools.js';
@@ -164,7 +164,7 @@ export class Checkouts {
       wait.throwIfAborted();
       // If the server itself has rejected the login, the advice would mislead. The server is running, and if it is full, a larger pool
       // would only make that worse.
-      const advice = isAnswerOfServer(error)
+      const advice = isServerResponse(error)
         ? ''
         : " Check that the database is running, and that the data source's poolSize is large enough.";
       const reason = `no connection to ${database.dialect.database} (${errorText(error)}).${advice}`;

@@ -24,7 +24,7 @@ export class EndedConnection {
     // An end hook may need a second connection while the pool is full. This connection is then given up: at once if locked calls fill the
     // pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead of released, because the hook
     // may not have reset it yet.
-    call.giveUp = () => {
+    call.giveUpConnection = () => {
       if (this.loans > 0) return;
       source.warnOnce(CONNECTION_GIVEN_UP_WARNING);
       connection.destroy('an end hook needed its place in the pool');

@@ -21,7 +21,7 @@
  */
 import type { AsyncResource } from 'node:async_hooks';
 import type { DataSource, QueryRunner } from 'typeorm';
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { errorText } from '../../../sql/failures.js';
 import type { Script, StatementResult, Statements } from '../../../sql/script.js';
 import type { Permit } from './connection-gate.js';
@@ -155,7 +155,7 @@ export class PooledConnection {
    * server that is silent.
    */
   private async endRowWait<T>(response: Promise<T>, limit: number): Promise<T> {
-    const cancel = this.database.dialect.oversight.cancelRowWait?.(this.tag);
+    const cancel = this.database.dialect.adminStatements.cancelRowWait?.(this.tag);
     const cancelled = this.cancel(response, SECOND_CONNECTION_POOL_WAIT_MS, cancel);
     await response.catch((error: unknown) => {
       if (error instanceof ResponseTimeout)
@@ -201,7 +201,7 @@ export class PooledConnection {
       run: async (statement, cancelAfter = Infinity) => {
         const response = this.send(statement);
         const timer =
-          cancelAfter > LONGEST_TIMER
+          cancelAfter > MAX_TIMER_MS
             ? undefined
             : setTimeout(() => void this.cancel(response, SECOND_CONNECTION_POOL_WAIT_MS), cancelAfter);
         try {
@@ -227,7 +227,7 @@ export class PooledConnection {
   async cancel(
     response: Promise<unknown>,
     poolLimit?: number,
-    statements: Statements = this.database.dialect.oversight.cancelWait(this.tag),
+    statements: Statements = this.database.dialect.adminStatements.cancelWait(this.tag),
   ): Promise<boolean> {
     const { database } = this;
     const wait = new WaitLimit(0, CANCEL_LIMIT_MS);
@@ -247,7 +247,7 @@ export class PooledConnection {
     const { dialect } = this.database;
     try {
       const response = (await this.run(dialect.commit, limit)).find((result) =>
-        dialect.answersCommit(result),
+        dialect.isCommitResult(result),
       );
       if (response === undefined) throw new Error('the driver gave no result for it');
       return response;

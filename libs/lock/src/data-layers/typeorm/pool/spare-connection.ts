@@ -1,4 +1,9 @@
-import { play, type ScriptSession, type StatementResult, type Statements } from '../../../sql/script.js';
+import {
+  runStatements,
+  type ScriptSession,
+  type StatementResult,
+  type Statements,
+} from '../../../sql/script.js';
 import type { Driver, DriverConnection } from '../drivers/driver.js';
 import { within } from '../internals/wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../internals/private-members.js';
@@ -23,8 +28,8 @@ export class SpareConnection {
   async run(statements: Statements, limit: number): Promise<readonly StatementResult[]> {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);
-    const session: ScriptSession = { run, runAside: (more) => play(more, session) };
-    const response = this.last.then(() => play(statements, session));
+    const session: ScriptSession = { run, runAside: (more) => runStatements(more, session) };
+    const response = this.last.then(() => runStatements(statements, session));
     this.last = response.catch(() => undefined);
     this.users += 1;
     try {

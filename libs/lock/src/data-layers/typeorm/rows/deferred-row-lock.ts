@@ -1,7 +1,7 @@
 import { type LockParams, ROW_FLAG } from '../../../sql/dialect.js';
 import {
   hasRows,
-  play,
+  runStatements,
   rowWith,
   type Script,
   type StatementResult,
@@ -61,7 +61,7 @@ export class DeferredRowLock {
    */
   lockAfter(join: Statements, params: () => LockParams, unreserve: string | undefined): Script {
     return async (connection) => {
-      const results = await play(join, connection);
+      const results = await runStatements(join, connection);
       try {
         if (this.session.database.dialect.grantOf(results, 0).token > 0)
           await this.lock(params(), true)(connection);

@@ -2,7 +2,7 @@ import { AsyncResource } from 'node:async_hooks';
 import { currentFrame, runAt } from '../../../core/call-tree/frames.js';
 import { outsideLocks } from '../../../core/context/outside-locks.js';
 import { type Placement } from '../../../core/context/ambient-contexts.js';
-import { keepingStarters } from '../../../transactions/outside-work.js';
+import { bindStartingCalls } from '../../../transactions/outside-work.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 
@@ -20,7 +20,7 @@ export function captureCommitContext(record: DataSourceRecord): Placement {
   const managers = (): readonly unknown[] => managerContextsOf(record).map((each) => each.manager());
   return (broadcast) => {
     const [frame, atEnd] = [currentFrame(), managers()];
-    const asEndHook = keepingStarters(() => runAt(frame, broadcast));
+    const asEndHook = bindStartingCalls(() => runAt(frame, broadcast));
     return context.runInAsyncScope(() =>
       managers().every((manager, index) => manager === atEnd[index]) ? asEndHook() : outsideLocks(asEndHook),
     );

@@ -17,8 +17,8 @@ import type { Level } from '../../../transactions/state/level.js';
 import { Transaction } from '../../../transactions/state/transaction.js';
 import type { Link } from '../../../transactions/state/link.js';
 import { QueueingGate, textOf, type GatedLink } from '../../../transactions/query-gate.js';
-import { throughHandle } from '../../../transactions/tenants/setting-owners.js';
-import { chainOf } from '../../../transactions/tenants/setting-values.js';
+import { runThroughHandle } from '../../../transactions/tenants/setting-owners.js';
+import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import { TransactionSettings, type Origin } from '../../../transactions/tenants/transaction-settings.js';
 import type { Snapshot } from '../../../transactions/guards/snapshot.js';
 import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
@@ -152,7 +152,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return 1 + this.transaction.openSavepoints;
   }
 
-  get lockedIn(): SqlFamily | undefined {
+  get lockedFamily(): SqlFamily | undefined {
     return this.guard && this.family;
   }
 
@@ -180,7 +180,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /** Sends a statement directly through the driver. TypeORM would run the application's query hooks, which may set a tenant themselves. */
-  sendUnheard(sql: string, parameters?: unknown): Promise<unknown> {
+  sendWithoutHooks(sql: string, parameters?: unknown): Promise<unknown> {
     return this.watchResponse(async () => {
       const client = (await this.connect()) as {
         query(sql: string, parameters: unknown, done: (error: unknown, response: unknown) => void): void;
@@ -220,7 +220,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    * only because its library doesn't know of the call's transaction.
    */
   mayHaveJoined(level: Level): boolean {
-    if (this.begunBy !== 'lock' || chainOf(level).findLast(({ ownsSettings }) => ownsSettings) !== level)
+    if (
+      this.begunBy !== 'lock' ||
+      settingsChainOf(level).findLast(({ ownsSettings }) => ownsSettings) !== level
+    )
       return false;
     return managerContextsOf(this.source).some(
       (context) => handleRegistry.get(Object(context.manager()) as object)?.savepoint === level,
@@ -282,7 +285,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
 
   watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const sql = textOf(statement);
-    const { lockedIn } = this;
+    const { lockedFamily: lockedIn } = this;
     const response = this.watchSession(sql, this.watchResponse(send));
     if (lockedIn === undefined) return response;
     const mayBeRaw =
@@ -326,7 +329,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     if (this.rawSavepoints?.awaitsRollback !== true) return response;
     const { ending, firstKey } = this.transaction;
     return response.catch((error: unknown) => {
-      throw ending.explainRefusal(error, firstKey) ?? error;
+      throw ending.explainAbortedError(error, firstKey) ?? error;
     });
   }
 
@@ -340,7 +343,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    */
   throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
     const { level } = this.transaction;
-    return level === own || this.runnerAt(level) === runner ? work() : throughHandle(own, level, work);
+    return level === own || this.runnerAt(level) === runner ? work() : runThroughHandle(own, level, work);
   }
 
   /**

@@ -6,7 +6,7 @@ import {
   runInHandleTarget,
   type HandleTarget,
 } from '../../../transactions/handle-registry.js';
-import { throughHandle } from '../../../transactions/tenants/setting-owners.js';
+import { runThroughHandle } from '../../../transactions/tenants/setting-owners.js';
 import type { Manager } from '../internals/private-members.js';
 
 /**
@@ -47,7 +47,7 @@ export function savepointManager(manager: Manager, handleTarget: HandleTarget): 
       const { transaction, savepoint = transaction.root } = handleTarget;
       const apply = (): unknown => Reflect.apply(member, target, args);
       const call = (): unknown =>
-        runInHandleTarget(handleTarget, () => throughHandle(savepoint, transaction.level, apply));
+        runInHandleTarget(handleTarget, () => runThroughHandle(savepoint, transaction.level, apply));
       return proxyIfHandle(
         transaction.isOpen || transaction.begunBy !== 'lock' ? call() : runInside(ENDED_MANAGER_CALL, call),
       );

@@ -23,8 +23,8 @@ import {
 import type { SqlFamily } from '../../../sql/statements.js';
 import { isSlot } from '../../../transactions/state/connection-queue.js';
 import type { Level } from '../../../transactions/state/level.js';
-import { ownerAround } from '../../../transactions/tenants/setting-owners.js';
-import { chainOf } from '../../../transactions/tenants/setting-values.js';
+import { settingsOwnerAround } from '../../../transactions/tenants/setting-owners.js';
+import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import type { Origin } from '../../../transactions/tenants/transaction-settings.js';
 import { levelAround, type Transaction } from '../../../transactions/state/transaction.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
@@ -35,7 +35,7 @@ interface Owner {
   readonly source: DataSourceRecord;
   readonly transaction: Transaction;
   readonly family: SqlFamily;
-  sendUnheard(...query: Query): Promise<unknown>;
+  sendWithoutHooks(...query: Query): Promise<unknown>;
 }
 
 /** The joined runner that sends a statement. */
@@ -145,9 +145,9 @@ export class HookSettings {
   /** The scope that a setting in this level belongs to. If a start hook runs again for a nested call, that call is the hook's scope. */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;
-    const owner = ownerAround();
-    if (owner?.isStartAgain === true) return owner.settingsOf;
-    return chainOf(owner?.settingsOf ?? level).find(({ ownsSettings }) => ownsSettings) ?? root;
+    const owner = settingsOwnerAround();
+    if (owner?.isReplay === true) return owner.settingsOf;
+    return settingsChainOf(owner?.settingsOf ?? level).find(({ ownsSettings }) => ownsSettings) ?? root;
   }
 
   private noteChange(query: Query, names: readonly string[], scope: Level, sender: Sender | undefined): void {
@@ -180,7 +180,7 @@ export class HookSettings {
     if (replaced === undefined) return undefined;
     return [...sessionStatements]
       .filter(([name, [sql]]) => replaced.has(name) && !changesMoreThanSettings(sql, link.family))
-      .reduce<Promise<unknown>>((sent, [, query]) => sent.then(() => link.sendUnheard(...query)), DONE);
+      .reduce<Promise<unknown>>((sent, [, query]) => sent.then(() => link.sendWithoutHooks(...query)), DONE);
   }
 
   /**

@@ -10,7 +10,7 @@
  */
 import { wrapMethod } from '../../../utils/wrap-method.js';
 import { changesSettings } from '../../../sql/connection-settings.js';
-import { answersRows, type SqlFamily } from '../../../sql/statements.js';
+import { returnsRows, type SqlFamily } from '../../../sql/statements.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { isConnected, runnerBehind, textOfQuery, type Runner } from '../internals/private-members.js';
 
@@ -34,7 +34,7 @@ export async function onStandIn(
   standIns.set(standIn, (query, ...more) => {
     const sql = textOfQuery(query);
     const isSetting = changesSettings(sql, family) && !/^SET TRANSACTION\b/i.test(sql);
-    return isSetting || answersRows(sql, family) ? runner.query(query, ...more) : Promise.resolve([]);
+    return isSetting || returnsRows(sql, family) ? runner.query(query, ...more) : Promise.resolve([]);
   });
   const restoreConnect = wrapMethod(standIn, 'connect', () => runner.connect());
   standIn.data = { ...standIn.data, ...runner.data };

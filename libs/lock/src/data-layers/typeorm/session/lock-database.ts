@@ -8,14 +8,14 @@ import type { RunnerLink } from '../runners/runner-link.js';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
-import { ALTERNATIVES, ASK_VERSION, type DatabaseUser } from '../../../sql/databases.js';
+import { ALTERNATIVES, VERSION_QUERY, type DatabaseUser } from '../../../sql/databases.js';
 import {
-  BLOCKED_TABLE,
+  BLOCKED_TABLE_ADVICE,
   errorText,
   isOutOfLocks,
   isServerFull,
   mayNotEndSession,
-  TOO_MANY_LOCKS,
+  TOO_MANY_LOCKS_ADVICE,
 } from '../../../sql/failures.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
 import { hasRows, type StatementResult, type Statements, valueOf } from '../../../sql/script.js';
@@ -147,7 +147,7 @@ export class LockDatabase {
     run = (statement: string): Promise<readonly StatementResult[]> => this.run(statement),
   ): Promise<Dialect> {
     if (this.isIdentified) return this.dialect;
-    const version = String(valueOf(await run(ASK_VERSION), 'version'));
+    const version = String(valueOf(await run(VERSION_QUERY), 'version'));
     // Another call may have identified the server meanwhile. Its dialect must stay, because the table check may have stored the schema's
     // version there.
     if (!this.isIdentified) this.dialect = dialectOf(this.dataSource, this.user, version);
@@ -213,7 +213,7 @@ export class LockDatabase {
    * locked table, and would use up the server's connections.
    */
   cancelAbandoned(tag: string): void {
-    const cancel = this.dialect.oversight.cancelAbandoned?.(tag);
+    const cancel = this.dialect.adminStatements.cancelAbandoned?.(tag);
     if (cancel === undefined) return;
     // The pool is only the fallback here, because a login at a silent server would keep one of the pool's connections blocked.
     this.canceller
@@ -258,7 +258,7 @@ export class LockDatabase {
 
   /** Whether this session is running a query, in a transaction that began at least `age` milliseconds ago. */
   async isRunningQuery(session: number, age: number, limit: number): Promise<boolean> {
-    const results = await this.runOnPoolOrSpare(this.dialect.oversight.lookAtWork(session, age), limit);
+    const results = await this.runOnPoolOrSpare(this.dialect.adminStatements.lookAtWork(session, age), limit);
     return hasRows(results);
   }
 
@@ -286,7 +286,7 @@ export class LockDatabase {
 
   /** Whether a call holds the lock for which a statement has just timed out. True if the server can't say. */
   async hasHolder(lock: LockIdentity, limit: number): Promise<boolean> {
-    const statement = this.dialect.oversight.lookForHolder?.(lock);
+    const statement = this.dialect.adminStatements.lookForHolder?.(lock);
     return (
       statement === undefined ||
       this.runOnPoolOrSpare(statement, limit, SHORT_POOL_LIMIT_MS).then(hasRows, () => true)
@@ -324,7 +324,11 @@ export class LockDatabase {
 
   unavailable(reason: string, key?: string, cause?: unknown): LockUnavailableError {
     const mayBeBlocked = cause instanceof ResponseTimeout && !(cause instanceof ExplainedTimeout);
-    const advice = mayBeBlocked ? ` ${BLOCKED_TABLE}` : isOutOfLocks(cause) ? ` ${TOO_MANY_LOCKS}` : '';
+    const advice = mayBeBlocked
+      ? ` ${BLOCKED_TABLE_ADVICE}`
+      : isOutOfLocks(cause)
+        ? ` ${TOO_MANY_LOCKS_ADVICE}`
+        : '';
     return new LockUnavailableError(reason + advice, { key, strategy: this.strategy, cause });
   }
 

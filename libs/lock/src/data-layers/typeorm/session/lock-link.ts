@@ -16,7 +16,7 @@ import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
 import type { Statement } from '../../../contracts/data-layer.js';
 import type { CallInTest } from '../../../contracts/lock-transactions.js';
 import type { StatementResult } from '../../../sql/script.js';
-import { afterTheCommit, withAdvice } from '../../../transactions/state/failures.js';
+import { markAsAfterCommit, withAdvice } from '../../../transactions/state/failures.js';
 import type { ConnectedCall } from '../../../transactions/state/pool-monitor.js';
 import { Latch } from '../../../utils/promises.js';
 import { isWrapped } from '../internals/hooks.js';
@@ -188,7 +188,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       // A subscriber may throw after the commit, and TypeORM passes such errors on, too. The error gets a note, so that the caller doesn't
       // take it for a rollback. Without `own`, the hooks are over, and the error is that of a second `commit()`.
       throw transaction.isCommitted && this.own !== undefined
-        ? afterTheCommit(error, 'afterTransactionCommit')
+        ? markAsAfterCommit(error, 'afterTransactionCommit')
         : error;
     } finally {
       await this.release();

@@ -307,7 +307,7 @@ export class LockSession implements ConnectionGuard {
    * first finish a running query.
    */
   async endWork(): Promise<void> {
-    const end = this.database.dialect.oversight.endWork(
+    const end = this.database.dialect.adminStatements.endWork(
       this.grant,
       this.tag,
       performance.now() - this.beginConfirmedAt,

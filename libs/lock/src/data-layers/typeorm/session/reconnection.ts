@@ -73,7 +73,7 @@ export class Reconnection {
     // An error from the server is ignored, because the session may have ended by itself in the meantime.
     const end = (): Promise<boolean> =>
       connection
-        .run(dialect.oversight.endOrphan(orphan), wait.leftToReachDatabase, wait)
+        .run(dialect.adminStatements.endOrphan(orphan), wait.leftToReachDatabase, wait)
         .then(hasRows, (error: unknown) => {
           if (dialect.isRefusal(error)) return false;
           throw error;

@@ -16,7 +16,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
 import { ASK_ISOLATION, keepsSnapshot } from '../../../transactions/guards/isolation.js';
 import type { Level } from '../../../transactions/state/level.js';
-import { chainOf } from '../../../transactions/tenants/setting-values.js';
+import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import { isInsideLock, type Transaction } from '../../../transactions/state/transaction.js';
 import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
 import type { Column, EntityMetadata, Runner, SelectBuilder } from '../internals/private-members.js';
@@ -49,7 +49,7 @@ const checks = new WeakMap<Level, StaleSaveCheck>();
 export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   if (!isJoined(runner) || runner.joinedTransaction.openSavepoints === 0) return undefined;
   const level = levelOf(handleRegistry.get(runner) ?? { transaction: runner.joinedTransaction });
-  const scope = chainOf(level).find(({ ownsSettings }) => ownsSettings);
+  const scope = settingsChainOf(level).find(({ ownsSettings }) => ownsSettings);
   return scope && checks.get(scope);
 }
 

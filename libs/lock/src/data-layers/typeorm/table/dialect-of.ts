@@ -14,7 +14,7 @@ import { PostgresDialect } from '../../../sql/postgres/postgres-dialect.js';
 /**
  * The dialect of a data source's database. The lock table is in the data source's schema, if it names one.
  *
- * @param version - the server's response to `ASK_VERSION`. Without it, the dialect is only a guess where {@link needsVersion} is true.
+ * @param version - the server's response to `VERSION_QUERY`. Without it, the dialect is only a guess where {@link needsVersion} is true.
  * @throws {LockConfigurationError} the database is not supported.
  */
 export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: string): Dialect {

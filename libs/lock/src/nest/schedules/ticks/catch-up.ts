@@ -2,7 +2,7 @@
  * Implements the option `catchUp`. If this process has not run a tick, a **review** finds out whether another process has. If none has, and
  * the tick is still within the `catchUp` window, this process runs the tick late.
  */
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { LockStrategy } from '../../../contracts/lock-strategy.js';
 import { isMissed } from '../../../core/features/jobs/job-status.js';
@@ -90,7 +90,7 @@ export class TickReview {
       // The recorded next tick is still to come. But each process starts an `@Interval` timer anew, and the process that would have fired
       // then may be gone. If this process won't fire in that slot, review the tick once it is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
-        this.start(Math.min(first.at - now + RECORD_DELAY_MS, LONGEST_TIMER));
+        this.start(Math.min(first.at - now + RECORD_DELAY_MS, MAX_TIMER_MS));
       return true;
     }
     const due = timetable.latest(first, now);

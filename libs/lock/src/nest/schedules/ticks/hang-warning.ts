@@ -5,7 +5,7 @@
  * Every job with `@Cron` or `@Interval` gets the warning, even with `oncePerTick: false`.
  */
 import { hostname } from 'node:os';
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { Logger } from '../../../utils/logger.js';
 import { OVERDUE_AFTER_MS } from '../../../core/features/jobs/job-status.js';
 import { duration } from '../../../observe/watch/model/formatting.js';
@@ -42,5 +42,5 @@ export function scheduleHangWarning(run: JobRun, overdueAt = overdueTimeOf(run))
       `${run.label} is still running its tick of ${new Date(run.tick).toISOString()} on ${hostname()} (process ${process.pid}), ` +
         `after ${duration(Date.now() - startedAt)}. ${verdict} holdAtMost ends the lock, so it must be far above the longest run.`,
     );
-  return setTimeout(warn, Math.min(limit, LONGEST_TIMER)).unref();
+  return setTimeout(warn, Math.min(limit, MAX_TIMER_MS)).unref();
 }

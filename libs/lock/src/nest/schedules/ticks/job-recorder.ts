@@ -1,7 +1,7 @@
 import { withTimeout } from '../../../utils/with-timeout.js';
 import type { JobStore } from '../../../contracts/internal/job-store.js';
-import { LAST_WAIT_MS } from '../../../contracts/lock-strategy.js';
-import type { JobFact } from '../../../core/features/jobs/job-events.js';
+import { SHUTDOWN_STEP_TIMEOUT_MS } from '../../../contracts/lock-strategy.js';
+import type { JobEventPayload } from '../../../core/features/jobs/job-events.js';
 import { changeJobs } from '../../../core/features/jobs/job-records.js';
 import { RecordWriter } from '../../../core/features/jobs/record-writer.js';
 import type { StoredJob } from '../../../core/features/jobs/stored-job.js';
@@ -88,7 +88,7 @@ export class JobRecorder {
   }
 
   /** Adds an event to the job's record. Resolves when the store has the event, or when the first attempt to write it has failed. */
-  record(event: JobFact): Promise<void> {
+  record(event: JobEventPayload): Promise<void> {
     const { label, strategy } = this.job;
     const job = { label, strategy, schedule: this.scheduleText };
     return this.writer.add({
@@ -118,7 +118,7 @@ export class JobRecorder {
   flush(): Promise<void> {
     const ends = [...this.runs].filter((run) => run.isEnding).map((run) => run.ended);
     return this.waitFor(
-      LAST_WAIT_MS,
+      SHUTDOWN_STEP_TIMEOUT_MS,
       Promise.all(ends).then(() => this.writer.flush()),
     );
   }

@@ -1,8 +1,8 @@
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 import type { Lease } from '../../../core/call/lease.js';
-import { errorFacts } from '../../../core/diagnostics/error-summary.js';
-import type { JobFact } from '../../../core/features/jobs/job-events.js';
+import { summarizeError } from '../../../core/diagnostics/error-summary.js';
+import type { JobEventPayload } from '../../../core/features/jobs/job-events.js';
 import type { StoredRun } from '../../../core/features/jobs/stored-job.js';
 import type { Due } from '../../../core/features/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-call-observer.js';
@@ -16,7 +16,7 @@ export interface RunRecorder {
   readonly ttl: number;
   /** The job's next tick, or null if there is none. Undefined for a run of `fireTick`, which says nothing about the schedule. */
   next(): Due | null | undefined;
-  record(event: JobFact): Promise<void>;
+  record(event: JobEventPayload): Promise<void>;
 }
 
 /**
@@ -128,7 +128,7 @@ export class RecordedRun implements CallWatcher {
     this.stopBeating();
     const isSkipped = this.call !== undefined && !this.hasEntered && failure === undefined;
     const outcome = this.isLost ? 'interrupted' : failure === undefined ? 'succeeded' : 'failed';
-    const end = { endedAt: Date.now(), error: failure && errorFacts(failure.error) };
+    const end = { endedAt: Date.now(), error: failure && summarizeError(failure.error) };
     void (isSkipped
       ? this.job.record({ kind: 'skipped', run: this.state(outcome) })
       : this.recordOutcome(outcome, end));

@@ -17,7 +17,7 @@
  */
 import { setMaxListeners } from 'node:events';
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import { LONGEST_TIMER } from '../../../utils/with-timeout.js';
+import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { LockBusyError, LockLostError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import { releaseLease, type LockRequest, type LockStrategy } from '../../../contracts/lock-strategy.js';
 import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../../core/features/jobs/tick.js';
@@ -118,7 +118,7 @@ export function isGracePeriod(lockError: unknown): boolean {
 
 /** For how many milliseconds a tick stays claimed. */
 function claimDuration({ at, until }: Tick): number {
-  return Math.min(until - at + MAX_CLOCK_ERROR_MS, LONGEST_TIMER);
+  return Math.min(until - at + MAX_CLOCK_ERROR_MS, MAX_TIMER_MS);
 }
 
 /**

@@ -18,7 +18,7 @@ import { storedKey, withLowerCaseUuids } from '../../../contracts/keys/stored-ke
 import type { LockStrategy } from '../../../contracts/lock-strategy.js';
 import { Logger } from '../../../utils/logger.js';
 import type { LockRuntime } from '../../../core/runtime/lock-runtime.js';
-import { Throttle } from '../../../utils/log-throttle.js';
+import { LogThrottle } from '../../../utils/log-throttle.js';
 import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import { watchCalls } from '../../../core/features/jobs/job-call-observer.js';
 import type { LockStrategyProvider } from '../../../core/execution/lock-strategy.provider.js';
@@ -92,7 +92,7 @@ const UNRECORDED = { called: (): void => undefined, entered: (): void => undefin
 export class TickJob {
   private target: Target | undefined;
   private hasStarted = false;
-  private readonly skipWarnings = new Throttle(SKIP_WARNING_INTERVAL_MS);
+  private readonly skipWarnings = new LogThrottle(SKIP_WARNING_INTERVAL_MS);
   /**
    * The ticks that run without a claim, because the store was down and the job has `whenUnavailable: 'run'`. Other servers may run them
    * too.

@@ -1,5 +1,5 @@
 import type { LockRow } from './dashboard.types.js';
-import { duration, headlineOf, lastTime, nextTime, troubleOf } from './formatting.js';
+import { duration, headlineOf, lastTime, nextTime, troubleHeadlineOf } from './formatting.js';
 
 it.each([
   [0, '0 ms'],
@@ -43,8 +43,8 @@ it('names the worst lock, with the calls behind it', () => {
     rate: 0,
   } as const;
   const behind = { ...stuck, key: 'catalog', trouble: 'stuck behind', behind: 'import', waiting: 4 } as const;
-  const text = (...locks: Parameters<typeof troubleOf>[0]): string => {
-    const { answer, rest } = troubleOf(locks) ?? { answer: '', rest: '' };
+  const text = (...locks: Parameters<typeof troubleHeadlineOf>[0]): string => {
+    const { answer, rest } = troubleHeadlineOf(locks) ?? { answer: '', rest: '' };
     return `${answer} ${rest}`;
   };
   expect(text(stuck, behind)).toBe('import is stuck. 11 calls wait behind it.');

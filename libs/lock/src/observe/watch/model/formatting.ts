@@ -99,7 +99,7 @@ export function sentences(all: readonly (string | undefined)[]): string | undefi
 }
 
 /** The headline in place of "Nothing is stuck." if a stuck lock may have been missed. */
-export const UNCHECKED = 'Not all locks were checked.';
+export const UNCHECKED_HEADLINE = 'Not all locks were checked.';
 
 /** The first line of the dashboard or of the CLI's output. `answer` says whether something is wrong, and `rest` gives the consequences. */
 export interface Headline {
@@ -137,7 +137,7 @@ export function lockHeadlineOf(lock: Lock): Headline {
 /**
  * The headline for the first of the locks, which is the worst, and for the calls that it hinders. Undefined if that lock has no trouble.
  */
-export function troubleOf(locks: readonly Lock[]): Headline | undefined {
+export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = lockHeadlineOf(worst);
@@ -275,13 +275,13 @@ export function headlineOf(overview: Locks): Headline {
   const isCause =
     troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
   const other = isCause ? undefined : (outageHeadlineOf(overview) ?? jobsHeadlineOf(overview.jobs));
-  return other ?? troubleOf(troubled) ?? allClearOf(overview);
+  return other ?? troubleHeadlineOf(troubled) ?? allClearOf(overview);
 }
 
 /** The headline if no trouble was found. It claims no more than this server was able to check. */
 function allClearOf(overview: Locks): Headline {
   if (overview.isPartial === true)
-    return { mood: 'waiting', answer: UNCHECKED, rest: 'No stuck lock was found.' };
+    return { mood: 'waiting', answer: UNCHECKED_HEADLINE, rest: 'No stuck lock was found.' };
   if (overview.coverage === 'this server')
     return {
       mood: 'waiting',

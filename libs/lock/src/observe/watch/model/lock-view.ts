@@ -2,7 +2,7 @@
  * Builds the view of one lock for the dashboard and the CLI. Each process reports its own holders and waiters, and the store reports the
  * order of the queue and any holders whose process has died. This file merges those reports.
  */
-import { LEADER, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
+import { LEADER_LABEL, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
 import type { Hold, LockRow, Sibling, WaiterGroup } from './dashboard.types.js';
@@ -170,7 +170,7 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
 /** Whether a leader holds the lock. If the holder's process can't be queried, waiting candidates for the leadership are the only sign. */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
-  return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER);
+  return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER_LABEL);
 }
 
 function isLost({ lost, holders }: KeyReport): boolean {

@@ -2,14 +2,14 @@
  * Decides which locks are in trouble, and puts the worst first. A list shows only some of the locks, so it must begin with those that an
  * operator should look at.
  */
-import { LEADER, RECENT, STEP } from '../../../core/diagnostics/call-history.js';
+import { LEADER_LABEL, RECENT_MS, STEP } from '../../../core/diagnostics/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST } from '../../../contracts/lock-strategy.js';
 import type { LockView } from './lock-view.js';
 import { wasReleased } from './formatting.js';
 
 /** A hold counts as stuck once it has lasted longer than this, and longer than three normal holds. */
-export const MIN_STUCK = 30_000;
+export const MIN_STUCK_MS = 30_000;
 const STUCK_FACTOR = 3;
 /** A lock counts as crowded when calls wait longer than this, and longer than two normal holds. */
 export const MIN_CROWDED_MS = 1_000;
@@ -73,7 +73,7 @@ export function sortWorstFirst(...strategies: readonly ReadonlyMap<string, LockV
 /** The age of a lock's oldest hold, if that is over 30 seconds and the holder is no leader. Otherwise 0. */
 export function longHoldOf({ holders, isLed }: LockView): number {
   const age = Math.max(...holders.map(({ held = 0 }) => held));
-  return isLed !== true && age > MIN_STUCK ? age : 0;
+  return isLed !== true && age > MIN_STUCK_MS ? age : 0;
 }
 
 /**
@@ -84,7 +84,7 @@ export function longHoldOf({ holders, isLed }: LockView): number {
  */
 export function needsStore(view: LockView, isAlone: boolean): boolean {
   if (view.holders.length > 0) return isAlone && isStuck(view) && !isWanted(view);
-  const isMoving = view.waiting > 0 && view.past.some(({ to }) => to < MIN_STUCK);
+  const isMoving = view.waiting > 0 && view.past.some(({ to }) => to < MIN_STUCK_MS);
   return isWanted(view) && !isMoving && !hasLeaderCandidate(view);
 }
 
@@ -99,7 +99,7 @@ function starvingFor({ starves, holders }: LockView): number {
 }
 
 function hasLeaderCandidate({ queue }: LockView): boolean {
-  return queue[0]?.label === LEADER;
+  return queue[0]?.label === LEADER_LABEL;
 }
 
 function troubleOf(view: LockView): LockTrouble | undefined {
@@ -135,11 +135,11 @@ function stuckBehind(
  * last minute. A long hold that hinders nobody is never shown as stuck.
  */
 function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: LockView): boolean {
-  if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT)) return true;
+  if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT_MS)) return true;
   // Skipped calls count only if the job's usual duration is known. During the job's first run after a deployment, it isn't.
   return (
     (usualHold ?? normalHold) !== undefined &&
-    waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT))
+    waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT_MS))
   );
 }
 
@@ -148,7 +148,7 @@ function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts =
  * comes.
  */
 function isContended(view: LockView): boolean {
-  return isWanted(view) || view.activity.waited.slice(-RECENT / STEP).some((calls) => calls > 0);
+  return isWanted(view) || view.activity.waited.slice(-RECENT_MS / STEP).some((calls) => calls > 0);
 }
 
 /**
@@ -165,7 +165,7 @@ function isStuck(view: LockView): boolean {
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
-  return held > MIN_STUCK && held > STUCK_FACTOR * normalHold;
+  return held > MIN_STUCK_MS && held > STUCK_FACTOR * normalHold;
 }
 
 function isCrowded(view: LockView): boolean {
@@ -192,11 +192,12 @@ function isBlocking({
     ...holders.map((holder) => (holder.label === HELD_AT_LEAST ? 0 : (holder.held ?? 0))),
   );
   if (holders.length === 0 || held <= MIN_CROWDED_MS) return false;
-  if (timeouts.some(({ to }) => to < Math.min(held, RECENT))) return true;
-  if (waiting > 0 && held > MIN_STUCK && (held > normalHold || longestWait(waiters) > MIN_STUCK)) return true;
+  if (timeouts.some(({ to }) => to < Math.min(held, RECENT_MS))) return true;
+  if (waiting > 0 && held > MIN_STUCK_MS && (held > normalHold || longestWait(waiters) > MIN_STUCK_MS))
+    return true;
   // Other servers always skip the tick that started this run. Only the skip of a later tick is a sign of a hang.
   const skips = usualHold === undefined ? waiters.flatMap(({ turnedAway }) => turnedAway) : [];
-  return skips.some((age) => age < Math.min(held - MIN_STUCK, RECENT));
+  return skips.some((age) => age < Math.min(held - MIN_STUCK_MS, RECENT_MS));
 }
 
 function longestWait([first]: LockView['waiters']): number {

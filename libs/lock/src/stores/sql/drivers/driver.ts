@@ -1,5 +1,8 @@
 /** What `sqlLock()` needs of a database driver. `pg.ts` and `mysql2.ts` implement it. */
-import { type OptionalPackage, unfitPackage } from '../../../contracts/options/optional-packages.js';
+import {
+  type OptionalPackage,
+  unsupportedPackageError,
+} from '../../../contracts/options/optional-packages.js';
 import type { JobTable } from '../../../sql/job-table.js';
 import type { LeaseTable } from '../../../sql/lease-table.js';
 
@@ -77,5 +80,5 @@ export function requirePackage<Package>(
 ): Package {
   const { exports, cause } = load();
   if (exports !== undefined) return exports as Package;
-  throw unfitPackage('sqlLock()', name, "it can't be loaded", cause);
+  throw unsupportedPackageError('sqlLock()', name, "it can't be loaded", cause);
 }
