@@ -5,7 +5,7 @@ import { getDataSourceToken } from '@nestjs/typeorm';
 import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { withWaitSignal } from '../../libs/lock/src/core/context/wait-signal';
+import { withWaitSignal } from '../../libs/lock/src/core/context/request-abort-signal';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 

@@ -2,7 +2,7 @@ import { ExpiringLease, type LockStrategy, type StrategyLease } from 'nestjs-dis
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { randomUUID } from 'node:crypto';
-import { confirmLease } from '../../libs/lock/src/contracts/internal/lease-check';
+import { confirmLease } from '../../libs/lock/src/contracts/internal/lease-confirmation';
 import { request } from '../support/redis-locks';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 

@@ -17,7 +17,7 @@ import { StatementProxy } from '../support/statement-proxy';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { lockIdentity } from '../../libs/lock/src/sql/lock-table';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 
 let redis: SharedServer;
 

@@ -3,8 +3,8 @@ import { startRedisCluster } from '../support/servers/redis-cluster';
 import { startSentinels } from '../support/servers/redis-sentinel';
 import type { LockRequest, StrategyContext } from '../../libs/lock/src/contracts/lock-strategy';
 import { redisLock } from '../../libs/lock/src/entries/redis';
-import { ExitCode } from '../../libs/lock/src/cli/command-line';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { ExitCode } from '../../libs/lock/src/cli/argument-parser';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 
 const CONTEXT: StrategyContext = { strategy: 'redis', get: () => undefined as never };
 

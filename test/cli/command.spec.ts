@@ -11,8 +11,8 @@ import { redisLock } from '../../libs/lock/src/entries/redis';
 import { RedisLockStrategy } from '../../libs/lock/src/stores/redis/redis-lock.strategy';
 import type { LockList } from '../../libs/lock/src/contracts/lock-list';
 import type { LockState, LockRequest, LockStrategy } from '../../libs/lock/src/contracts/lock-strategy';
-import { ExitCode } from '../../libs/lock/src/cli/command-line';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { ExitCode } from '../../libs/lock/src/cli/argument-parser';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import type { CommandIo } from '../../libs/lock/src/cli/command-io';
 
 const REQUEST: LockRequest = { key: 'stock:42', waitTime: 60_000, ttl: 30_000, holdAtLeast: 0 };

@@ -1,8 +1,8 @@
 import { createHash } from 'node:crypto';
 import { Redis } from 'ioredis';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
-import { ExitCode } from '../../libs/lock/src/cli/command-line';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { ExitCode } from '../../libs/lock/src/cli/argument-parser';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import type { CommandIo } from '../../libs/lock/src/cli/command-io';
 
 const HOUR = 3_600_000;

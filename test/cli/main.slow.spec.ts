@@ -6,7 +6,7 @@ import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import type { LockStrategy } from '../../libs/lock/src/contracts/lock-strategy';
 import { redisLock } from '../../libs/lock/src/entries/redis';
-import { ExitCode } from '../../libs/lock/src/cli/command-line';
+import { ExitCode } from '../../libs/lock/src/cli/argument-parser';
 import { needsLinux } from '../support/not-run';
 
 const MAIN = compiledWorker(join(__dirname, '../../libs/lock/src/cli/main.ts'));

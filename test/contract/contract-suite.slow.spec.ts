@@ -1,7 +1,7 @@
 import { join } from 'node:path';
 import type { LockTraits } from 'nestjs-distributed-lock';
 import { describeLockStrategy, type StrategyUnderTest } from 'nestjs-distributed-lock/testing';
-import { Arena } from '../../libs/lock/src/testing/strategy-contract/arena';
+import { Arena } from '../../libs/lock/src/testing/strategy-contract/test-arena';
 import { CONTRACT_CASES } from '../../libs/lock/src/testing/strategy-contract/describe-lock-strategy';
 import { compiledWorker } from '../support/compiled-worker';
 import { referenceLock } from './reference/reference-lock';

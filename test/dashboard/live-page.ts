@@ -8,7 +8,7 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Browser, Page } from 'playwright-core';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { startPostgres } from '../support/servers/postgres-server';
 import { startRedis } from '../support/servers/redis-server';
 import type { DatabaseServer } from '../support/typeorm/lock-bench';

@@ -20,7 +20,7 @@ import { NoticeTable } from '../../libs/lock/src/sql/notice-table';
 import { MYSQL } from '../../libs/lock/src/sql/mysql/mysql';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
 import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { command } from '../managed/support';
 import { compiledWorker } from '../support/compiled-worker';
 import { eventually } from '../support/eventually';

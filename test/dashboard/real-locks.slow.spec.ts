@@ -4,7 +4,7 @@ import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-loc
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import type { Browser, Page } from 'playwright-core';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { startBrowser } from './browser';

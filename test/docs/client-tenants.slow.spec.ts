@@ -2,7 +2,7 @@
 import type { AsyncLocalStorage } from 'node:async_hooks';
 import type { Type } from '@nestjs/common';
 import { DistributedLock, outsideLocks, type LockTransactionsFactory } from 'nestjs-distributed-lock';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
+import { rowsOf } from '../../libs/lock/src/sql/response-rows';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';

@@ -1,7 +1,7 @@
 import { randomUUID } from 'node:crypto';
 import { Logger } from '@nestjs/common';
 import { LockError } from 'nestjs-distributed-lock';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { allSetupsOn, startApplication } from '../programs/applications';
 import { INJECTED } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm } from '../support/orms/orm-application';

@@ -6,7 +6,7 @@ import { LockModule, memoryLock, LockService, type LockModuleOptions } from 'nes
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { InstallDistributedLock1798156800000, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { startRabbitmq } from '../support/servers/rabbitmq-server';
 import { startRedis } from '../support/servers/redis-server';

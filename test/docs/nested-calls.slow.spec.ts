@@ -2,7 +2,7 @@ import { knex } from 'knex';
 import { createLocks, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
+import { rowsOf } from '../../libs/lock/src/sql/response-rows';
 import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn } from '../support/orms/injected-clients';
 import { createStock, startWithOrm } from '../support/orms/orm-application';

@@ -10,7 +10,7 @@ import * as postgresJs from 'drizzle-orm/postgres-js';
 import type { PostgresJsDatabase } from 'drizzle-orm/postgres-js';
 import { Client } from 'pg';
 import postgres from 'postgres';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedPostgres, sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';

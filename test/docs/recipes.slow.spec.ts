@@ -12,7 +12,7 @@ import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeor
 import { io } from 'socket.io-client';
 import { DataSource } from 'typeorm';
 import { parse } from 'yaml';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';

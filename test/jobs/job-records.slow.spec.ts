@@ -19,7 +19,7 @@ import {
 } from 'nestjs-distributed-lock';
 import { fireTick, LockTestingModule, TestLocks } from 'nestjs-distributed-lock/testing';
 import { jobStoreOf, type JobStore } from '../../libs/lock/src/contracts/internal/job-store';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 
 // Servers in virtual time, on one store. test/jobs/job-records.e2e.slow.spec.ts has processes and real stores.
 const MINUTE = 60_000;

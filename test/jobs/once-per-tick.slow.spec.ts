@@ -24,7 +24,7 @@ import {
   type LockStrategy,
   type StrategyLease,
 } from 'nestjs-distributed-lock';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 
 // Servers in virtual time, on one store. test/jobs/ticks.e2e.slow.spec.ts has processes and real stores.
 let store: LockStrategy;

@@ -7,7 +7,7 @@ import { currentLease, ExclusiveJob, LockModule, LockService, outsideLocks } fro
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 

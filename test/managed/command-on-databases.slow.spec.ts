@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { LockList } from 'nestjs-distributed-lock';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import type * as Program from '../../libs/lock/src/cli/command';
+import type * as Program from '../../libs/lock/src/cli/command-dispatcher';
 import { SqlStore } from '../../libs/lock/src/stores/sql/sql-store';
 import { eventually } from '../support/eventually';
 import { request } from '../support/redis-locks';
@@ -107,7 +107,7 @@ describe('the command without a driver', () => {
       });
     }
     try {
-      const { runCommand } = jest.requireActual<typeof Program>('../../libs/lock/src/cli/command');
+      const { runCommand } = jest.requireActual<typeof Program>('../../libs/lock/src/cli/command-dispatcher');
       return await command(['inspect', 'a', '--url', url, '--timeout', '1m'], {}, runCommand);
     } finally {
       for (const name of packages) jest.dontMock(name);

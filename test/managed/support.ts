@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import type { LockStrategy, LockStrategyFactory } from 'nestjs-distributed-lock';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import { eventually } from '../support/eventually';
 import { request } from '../support/redis-locks';
 

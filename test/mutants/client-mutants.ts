@@ -91,7 +91,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   layerThat(
     'exempts each write beside an entity hook',
     [
-      'data-layers/typeorm/joining/outside-writes',
+      'data-layers/typeorm/joining/outside-write-check',
       "'hooksOf' in node && node.hooksOf === runnerBehind(runner)",
       'record.dataSource.subscribers.length > 0',
     ],

@@ -22,13 +22,13 @@ function endingThat(
 export const ENDING_MUTANTS: readonly Mutant[] = [
   endingThat(
     'goes on after the server has rolled back',
-    ['transactions/state/ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
+    ['transactions/state/transaction-ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
     ['MariaDB', 'stores no credit after a caught lock time-out'],
   ),
   endingThat(
     'does not ask the database after a failed statement',
     [
-      'transactions/state/ending',
+      'transactions/state/transaction-ending',
       'await transaction.link.checkOpen?.()?.catch(',
       'await Promise.resolve().catch(',
     ],
@@ -37,7 +37,7 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
   endingThat(
     'takes an unanswered COMMIT for a refused one',
     [
-      'transactions/state/ending',
+      'transactions/state/transaction-ending',
       "if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;",
       'return error;',
     ],
@@ -45,12 +45,16 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
   ),
   endingThat(
     'says "rolled back" of what is stored',
-    ['transactions/state/ending', 'this.mayBeStored ||= mayBeStored;', ''],
+    ['transactions/state/transaction-ending', 'this.mayBeStored ||= mayBeStored;', ''],
     ['MariaDB', 'stores no write after a procedure that has rolled back'],
   ),
   endingThat(
     'advises a retry after a caught duplicate key',
-    ['transactions/state/failures', 'return { reason, remedy: CAUGHT_ERROR_ADVICE };', 'return { reason };'],
+    [
+      'transactions/state/statement-failures',
+      'return { reason, remedy: CAUGHT_ERROR_ADVICE };',
+      'return { reason };',
+    ],
     ['PostgreSQL', 'follows rule 4 when a method catches a duplicate key and returns'],
   ),
 ];

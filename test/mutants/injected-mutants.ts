@@ -39,7 +39,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   layerThat(
     'with an injected client, joins a transaction that has no lock',
     [
-      'data-layers/shared/injected-layer',
+      'data-layers/shared/injected-client-layer',
       '!== true) return undefined;',
       '!== true) return transaction?.link.tx;',
     ],
@@ -47,9 +47,9 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, lets a lazy query join again',
-    ['data-layers/shared/injected-layer', 'return isLazy ?', 'return false ?'],
+    ['data-layers/shared/injected-client-layer', 'return isLazy ?', 'return false ?'],
     test(DRIZZLE, 'lets a lazy query leave'),
-    ['data-layers/shared/lazy-queries', 'if (from !== undefined &&', 'if (false &&'],
+    ['data-layers/shared/lazy-queries-outside-locks', 'if (from !== undefined &&', 'if (false &&'],
   ),
   layerThat(
     'with an injected client, disconnects under a holder',
@@ -72,7 +72,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'with an injected client, starts beside nestjs-cls',
-    ['data-layers/shared/injected-transactions', 'if (!hasHost) return;', 'return;'],
+    ['data-layers/shared/injected-client-discovery', 'if (!hasHost) return;', 'return;'],
     test(['injected-start', 'Prisma'], 'stops beside nestjs-cls'),
   ),
 ];

@@ -52,12 +52,12 @@ const EVENTS = test(
 export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
-    ['data-layers/typeorm/pool/ended-connection', 'if (this.isUnclean) this', 'if (false) this'],
+    ['data-layers/typeorm/pool/end-hook-connection', 'if (this.isUnclean) this', 'if (false) this'],
     test('typeorm/tenants/clean-up.guard', 'is not reused after a failed'),
   ),
   layerThat(
     'releases a lent connection',
-    ['data-layers/typeorm/pool/ended-connection', 'if (this.loans > 0) return undefined;', ''],
+    ['data-layers/typeorm/pool/end-hook-connection', 'if (this.loans > 0) return undefined;', ''],
     test('typeorm/tenants/clean-up.guard', 'stays out of the pool while un-awaited work'),
   ),
   layerThat(
@@ -72,13 +72,13 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     "releases a runner outside its caller's context",
-    ['data-layers/typeorm/pool/checkouts', 'context.runInAsyncScope(', '((work) => work())('],
+    ['data-layers/typeorm/pool/connection-checkouts', 'context.runInAsyncScope(', '((work) => work())('],
     test('typeorm/tenants/clean-up.guard', "is released in its caller's context"),
   ),
   layerThat(
     'lets a wrapped copy join',
     [
-      'data-layers/typeorm/patches/source-methods',
+      'data-layers/typeorm/patches/data-source-methods',
       ' && copy.createQueryRunner === original.createQueryRunner',
       '',
     ],
@@ -96,7 +96,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'lets an end hook wait for ever',
-    ['data-layers/typeorm/patches/source-methods', 'waitsForPool(runner)', 'false'],
+    ['data-layers/typeorm/patches/data-source-methods', 'waitsForPool(runner)', 'false'],
     test(
       'typeorm/tenants/full-pools.guard',
       'succeed if an end hook awaits a query',
@@ -121,7 +121,11 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   ),
   layerThat(
     'sends the queries of MikroORM past the gate',
-    ['data-layers/mikro-orm/route-kysely', '  routeKysely(tx, kysely, gate as ClientGate<Kysely>);\n', ''],
+    [
+      'data-layers/mikro-orm/kysely-transaction-routing',
+      '  routeKysely(tx, kysely, gate as ClientGate<Kysely>);\n',
+      '',
+    ],
     test(
       'contract/transactions/postgres/other-clients',
       'a statement that would commit is refused',

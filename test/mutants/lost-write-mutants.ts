@@ -27,13 +27,13 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "overlooks a read on the driver's connection",
-    ['data-layers/typeorm/drivers/mysql2-reads', 'reads.selects += 1', 'void reads'],
+    ['data-layers/typeorm/drivers/mysql2-read-counter', 'reads.selects += 1', 'void reads'],
     ['programs/programs-keyless', 'MariaDB'],
     'lose no update, and lock no gaps before a first read, with no hooks',
   ),
   mutant(
     "overlooks a trigger's snapshot",
-    ['data-layers/typeorm/drivers/mysql2-reads', 'reads.possible += 1;', ''],
+    ['data-layers/typeorm/drivers/mysql2-read-counter', 'reads.possible += 1;', ''],
     ['programs/programs-keyless', 'MariaDB'],
     'lose no update, and lock no gaps before a first read, with no hooks',
   ),
@@ -71,19 +71,19 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'guards no commit after a refusal that is caught',
-    ['transactions/state/level', 'this.effective.deferredError ??= refusal;', ''],
+    ['transactions/state/transaction-level', 'this.effective.deferredError ??= refusal;', ''],
     [GUARDED, 'PostgreSQL in a transaction that began unseen, with a plain lock'],
     'fails that transaction, although the refusal is caught',
   ),
   mutant(
     'guards no read from an old snapshot of PostgreSQL',
-    ['transactions/guards/snapshot', 'MAY_READ_ROWS.test(sql) &&', 'false &&'],
+    ['transactions/guards/stale-snapshot', 'MAY_READ_ROWS.test(sql) &&', 'false &&'],
     [GUARDED, 'PostgreSQL that builds on a snapshot from before the lock'],
     'is refused at its read, with a plain lock',
   ),
   mutant(
     'guards no read through a stored function',
-    ['transactions/guards/snapshot', 'await ask(ASK_ROUTINES)', '[] as Rows'],
+    ['transactions/guards/stale-snapshot', 'await ask(ASK_ROUTINES)', '[] as Rows'],
     [GUARDED, 'MariaDB that builds on a snapshot from before the lock'],
     'is refused at its read, with a plain lock',
   ),
@@ -125,7 +125,7 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "repeats a query's answer after its rollback",
-    ['data-layers/prisma/query-runs', '|| this.last.level?.isUndone === true ', ''],
+    ['data-layers/prisma/lazy-query-reruns', '|| this.last.level?.isUndone === true ', ''],
     BATCHES,
     'stores the same queries when the whole call is retried',
   ),

@@ -231,7 +231,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'releases before the commit',
     edits: [
       {
-        file: `${LOCK}/transactions/transactions-of-call.ts`,
+        file: `${LOCK}/transactions/call-transactions.ts`,
         find: 'call.assertHeld();',
         replace: 'await call.release();',
       },
@@ -342,7 +342,7 @@ export const MUTANTS: readonly Mutant[] = [
     name: 'takes one node of a quorum for a majority',
     edits: [
       {
-        file: `${QUORUM}/quorum.ts`,
+        file: `${QUORUM}/quorum-client.ts`,
         find: 'return await this.takes.extend(',
         replace:
           'const anyone = this.clients[Math.floor(Math.random() * this.clients.length)];\n' +

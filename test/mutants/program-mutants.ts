@@ -36,7 +36,7 @@ export const PROGRAM_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     'starts a job before the commit',
-    ['nest/queues/held-jobs', "!Object.hasOwn(queue, 'add')", 'false'],
+    ['nest/queues/hold-jobs-until-commit', "!Object.hasOwn(queue, 'add')", 'false'],
     SALES,
     /a worker misses a row/,
   ),

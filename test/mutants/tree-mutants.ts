@@ -126,7 +126,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
   ),
   batchThat(
     'keeps the context of the request that loaded the library',
-    ['utils/empty-context', 'Reflect.set(resource, key, undefined);', 'continue;'],
+    ['utils/empty-async-context', 'Reflect.set(resource, key, undefined);', 'continue;'],
     'nor in that of the request that loaded the library',
   ),
   batchThat(

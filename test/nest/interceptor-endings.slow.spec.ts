@@ -9,7 +9,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { concat, firstValueFrom, NEVER } from 'rxjs';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';

@@ -34,7 +34,7 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner, type Repository } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { blocksOf } from '../docs/page';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';

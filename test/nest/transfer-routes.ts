@@ -32,7 +32,7 @@ import {
   type OperatorFunction,
 } from 'rxjs';
 import type { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 
 /** Two rows with the same `once` make the COMMIT fail. */
 export const ENTRY_TABLE =

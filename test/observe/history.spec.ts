@@ -9,7 +9,7 @@ import { redisLock } from '../../libs/lock/src/entries/redis';
 import { Leader } from '../../libs/lock/src/index';
 import { LockModule } from '../../libs/lock/src/nest/module/lock.module';
 import { memoryLock } from '../../libs/lock/src/stores/memory/index';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
 
 const JOB = { whenBusy: 'skip' } as const;

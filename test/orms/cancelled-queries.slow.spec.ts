@@ -6,7 +6,7 @@ import { mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
 import { sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { Sequelize } from 'sequelize';
 import type { QueryRunner } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { createStock, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions, openSequelize } from '../support/orms/orms';

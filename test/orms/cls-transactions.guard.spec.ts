@@ -14,7 +14,7 @@ import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import type { Knex } from 'knex';
 import type { Kysely } from 'kysely';
 import type { EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { DATA_LAYERS, type DataLayer } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';

@@ -10,7 +10,7 @@ import { integer, pgTable } from 'drizzle-orm/pg-core';
 import { LockError, LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import type { Pool } from 'pg';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { compileWithHost } from '../support/cls/application';
 import { describeOnSql, query } from '../support/sql-locks';
 import { checksSnapshots, CONFLICT, orConflict } from '../support/typeorm/lock-bench';

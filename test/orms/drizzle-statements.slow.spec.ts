@@ -11,7 +11,7 @@ import { migrate } from 'drizzle-orm/node-postgres/migrator';
 import { integer, pgTable } from 'drizzle-orm/pg-core';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { INJECTED, injectedOn } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm } from '../support/orms/orm-application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';

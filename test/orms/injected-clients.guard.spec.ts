@@ -9,7 +9,7 @@ import { drizzle, type NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { alias, integer, pgTable, withReplicas } from 'drizzle-orm/pg-core';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';

@@ -17,7 +17,7 @@ import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { replaceLocks } from 'nestjs-distributed-lock/testing';
 import { Client, Pool } from 'pg';
 import initSqlJs from 'sql.js';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { compileWithHost } from '../support/cls/application';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';

@@ -1,8 +1,8 @@
 import { sql } from 'drizzle-orm';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import * as fc from 'fast-check';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { rowsOf } from '../../libs/lock/src/sql/response-rows';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';

@@ -13,7 +13,7 @@ import type { EntityManager } from '@mikro-orm/postgresql';
 import { Logger } from '@nestjs/common';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';

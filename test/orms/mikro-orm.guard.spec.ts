@@ -10,8 +10,8 @@ import {
 import type { EntityManager } from '@mikro-orm/postgresql';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { LockTableSchema, mikroOrmTransactions } from 'nestjs-distributed-lock/mikro-orm';
-import { runOutsideFailedCalls } from '../../libs/lock/src/nest/schedules/tick-context';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { runOutsideFailedCalls } from '../../libs/lock/src/nest/schedules/tick-async-context';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { CreateRequestContext, Transactional } from '@mikro-orm/decorators/legacy';
 import { startWithOrm, times, type OrmApplication } from '../support/orms/orm-application';
 import { mikroOrmOptions } from '../support/orms/orms';

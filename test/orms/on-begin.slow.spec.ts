@@ -1,8 +1,8 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { drizzleTransactions, type InjectedClientOptions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { rowsOf } from '../../libs/lock/src/sql/response-rows';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn, type InjectedName } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm } from '../support/orms/orm-application';

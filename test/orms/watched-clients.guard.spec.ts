@@ -14,7 +14,7 @@ import { LockTestingModule } from 'nestjs-distributed-lock/testing';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize, type Transaction } from 'sequelize';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { CLIENT_NAMES, OWN, type Isolation } from '../support/cls/own-transactions';
 import {

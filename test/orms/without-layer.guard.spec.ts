@@ -1,7 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Injectable } from '@nestjs/common';
 import { afterCommit, DistributedLock, type LockModuleOptions } from 'nestjs-distributed-lock';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { ORM_NAMES, ORMS, type Orm } from '../support/orms/orms';
 import { describeWithTwin } from '../support/typeorm/lock-bench';

@@ -1,8 +1,8 @@
 /** The guesses of the library may cost time or cause a refusal, never data. So here they are as bad as they can be. */
 import { describePrograms } from './generated-programs';
 
-jest.mock('../../libs/lock/src/sql/statements', () => ({
-  ...jest.requireActual<object>('../../libs/lock/src/sql/statements'),
+jest.mock('../../libs/lock/src/sql/sql-text-analysis', () => ({
+  ...jest.requireActual<object>('../../libs/lock/src/sql/sql-text-analysis'),
   tableWrittenBy: () => undefined,
 }));
 

@@ -1,5 +1,5 @@
 import * as fc from 'fast-check';
-import { readReport } from '../../libs/lock/src/stores/redis/core/wire';
+import { readReport } from '../../libs/lock/src/stores/redis/core/reply-parser';
 import { processNamed, type Said, ScriptBench } from '../support/script-bench';
 import { type SharedServer, sharedRedis } from '../support/servers/shared-server';
 import { LockModel } from './redis-lock.model';

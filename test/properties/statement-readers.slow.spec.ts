@@ -14,7 +14,7 @@ import {
   statementsOf,
   withoutQuoted,
   type SqlFamily,
-} from '../../libs/lock/src/sql/statements';
+} from '../../libs/lock/src/sql/sql-text-analysis';
 import { effectOf } from '../../libs/lock/src/sql/statement-effects';
 
 const WORDS = [

@@ -3,7 +3,7 @@ import { Redis } from 'ioredis';
 import { LockModule, LockService, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import { startRedis } from '../support/servers/redis-server';
 import { describeOnSql } from '../support/sql-locks';
 import {

@@ -1,4 +1,4 @@
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import { describeOnSql } from '../support/sql-locks';
 import { outcome, wish } from '../support/typeorm/lock-bench';
 import {

@@ -12,13 +12,13 @@ import {
 } from 'nestjs-distributed-lock/typeorm';
 import { Sequelize } from 'sequelize';
 import { type DataSource, EntitySchema, type MigrationInterface, type QueryRunner } from 'typeorm';
-import { runCommand } from '../../libs/lock/src/cli/command';
+import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import { fenceOf } from '../../libs/lock/src/sql/fence';
 import { lockTableIn } from '../../libs/lock/src/sql/lock-table';
 import { MARIADB } from '../../libs/lock/src/sql/mariadb/mariadb';
 import { MYSQL } from '../../libs/lock/src/sql/mysql/mysql';
 import { POSTGRES } from '../../libs/lock/src/sql/postgres/postgres';
-import { runStatements } from '../../libs/lock/src/sql/script';
+import { runStatements } from '../../libs/lock/src/sql/statement-script';
 import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';
 import { requireServer } from '../support/servers/server-package';

@@ -12,7 +12,7 @@ import { eventually } from '../support/eventually';
 import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/session/lock-database';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 
 const DAYS_8 = 8 * 86_400_000;
 

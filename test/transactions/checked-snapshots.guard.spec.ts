@@ -11,7 +11,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { clientOf } from '../../libs/lock/src/data-layers/known-clients';
-import { rowsOf } from '../../libs/lock/src/sql/rows';
+import { rowsOf } from '../../libs/lock/src/sql/response-rows';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { startMariadb } from '../support/servers/mariadb-server';

@@ -4,7 +4,7 @@ import { ConsoleLogger } from '@nestjs/common';
 import { LockService, type LockModuleSettings } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { MemoryLockStrategy } from '../../libs/lock/src/stores/memory/memory-lock.strategy';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { CREATE_ENTRIES, startApplication } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';

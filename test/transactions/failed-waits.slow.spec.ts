@@ -6,7 +6,7 @@ import { knex, type Knex } from 'knex';
 import { LockModule, LockService, memoryLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { CREATE_ENTRIES, startApplication, type Setup } from '../programs/applications';
 import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';

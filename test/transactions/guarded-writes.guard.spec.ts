@@ -20,7 +20,7 @@ import {
   runInTransaction,
   StorageDriver,
 } from 'typeorm-transactional';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { fails, later } from '../contract/transactions/application-bench';
 import { byHand, MethodsWithManager } from '../programs/applications';
 import { eventually } from '../support/eventually';

@@ -4,7 +4,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises';
 import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { tableWrittenBy } from '../../libs/lock/src/sql/statements';
+import { tableWrittenBy } from '../../libs/lock/src/sql/sql-text-analysis';
 import { startApplication, type Application } from '../programs/applications';
 import { createStock } from '../support/orms/orm-application';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';

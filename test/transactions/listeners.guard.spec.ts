@@ -6,7 +6,7 @@ import { EventEmitter2, EventEmitterModule, OnEvent } from '@nestjs/event-emitte
 import { outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';

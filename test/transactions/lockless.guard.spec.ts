@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { TransactionHost, Propagation } from '@nestjs-cls/transactional';
 import type { Knex } from 'knex';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { notRun } from '../support/not-run';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';

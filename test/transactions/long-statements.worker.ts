@@ -12,7 +12,7 @@ import {
   plainEndOf,
   readsNothing,
   tableWrittenBy,
-} from '../../libs/lock/src/sql/statements';
+} from '../../libs/lock/src/sql/sql-text-analysis';
 
 function read(sql: string): boolean {
   for (const family of ['postgres', 'mysql'] as const)

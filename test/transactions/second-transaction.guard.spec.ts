@@ -1,7 +1,7 @@
 /** A transaction on a second connection borrows a key from the transaction around it, whose writes it can't see. */
 import { randomUUID } from 'node:crypto';
 import { DataSource, type EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';
 import { CREATE_ENTRIES, startApplication, type Application } from '../programs/applications';

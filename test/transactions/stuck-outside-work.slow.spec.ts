@@ -5,7 +5,7 @@ import { Test } from '@nestjs/testing';
 import { DistributedLock, LockModule, memoryLock, outsideLocks } from 'nestjs-distributed-lock';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';

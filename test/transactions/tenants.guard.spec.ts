@@ -5,7 +5,7 @@ import * as fc from 'fast-check';
 import type { Knex } from 'knex';
 import { Sequelize } from 'sequelize';
 import type { EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { allSetupsOn, startApplication, type Application } from '../programs/applications';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { dealtTo } from '../support/servers/twins';

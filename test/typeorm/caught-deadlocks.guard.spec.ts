@@ -1,6 +1,6 @@
 import { LockService, memoryLock } from 'nestjs-distributed-lock';
 import type { EntityManager } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { compileWithDataSource } from '../support/typeorm/application';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 

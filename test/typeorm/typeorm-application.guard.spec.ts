@@ -17,7 +17,7 @@ import { redisLock } from 'nestjs-distributed-lock/redis';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource, type EntityManager, type QueryRunner } from 'typeorm';
 import { LockSession } from '../../libs/lock/src/data-layers/typeorm/session/lock-session';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../support/eventually';
 import { notRun } from '../support/not-run';
 import { startRedis } from '../support/servers/redis-server';

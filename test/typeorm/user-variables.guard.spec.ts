@@ -1,7 +1,7 @@
 /** If a failed call has left a user variable with a value, its connection is closed. */
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
-import { gate } from '../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { fails } from '../contract/transactions/application-bench';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { Random } from '../support/random';

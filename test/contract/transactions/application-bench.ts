@@ -4,7 +4,7 @@ import {
   TransactionBench,
   type CallOptions,
 } from '../../../libs/lock/src/testing/layer-contract/transaction-bench';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { startApplication, type Application, type Limits, type Setup } from '../../programs/applications';
 import { StatementProxy } from '../../support/statement-proxy';
 import type { LockBench } from '../../support/typeorm/lock-bench';

@@ -5,7 +5,7 @@ import type { Knex } from 'knex';
 import { afterCommit, LockLostError, type LockTransactions } from 'nestjs-distributed-lock';
 import { Sequelize } from 'sequelize';
 import { DataSource } from 'typeorm';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../../support/eventually';
 import { notRun } from '../../support/not-run';
 import { outcome } from '../../support/typeorm/lock-bench';

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '@nestjs/common';
 import { TransactionHost } from '@nestjs-cls/transactional';
 import { afterCommit, currentLease, outsideLocks } from 'nestjs-distributed-lock';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { LAYERS } from '../../programs/applications';
 import { eventually } from '../../support/eventually';
 import { outcome } from '../../support/typeorm/lock-bench';

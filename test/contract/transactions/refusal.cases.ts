@@ -1,7 +1,7 @@
 /** A refusal of the database reaches the application as it does in the ORM's own transaction, because filters go by its class. */
 import { LockError } from 'nestjs-distributed-lock';
 import type { EntityManager } from 'typeorm';
-import { wrappedErrorsOf } from '../../../libs/lock/src/sql/failures';
+import { wrappedErrorsOf } from '../../../libs/lock/src/sql/database-errors';
 import { outcome } from '../../support/typeorm/lock-bench';
 import { stepsOf, type ApplicationBench } from './application-bench';
 

@@ -1,8 +1,8 @@
 /** Every set-up meets every fault of its connection, in a call that writes a row, sends a query, and writes another row. */
 import { setTimeout as pause } from 'node:timers/promises';
 import { npmVersion } from 'drizzle-orm/version';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
-import { databaseTextOf } from '../../../libs/lock/src/transactions/state/failures';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
+import { databaseTextOf } from '../../../libs/lock/src/transactions/state/statement-failures';
 import postgresJs from '../../../node_modules/postgres/package.json';
 import { eventually } from '../../support/eventually';
 import { printed } from '../../support/printed';

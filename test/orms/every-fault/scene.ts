@@ -5,7 +5,7 @@ import { NestFactory } from '@nestjs/core';
 import knexOf, { type Knex } from 'knex';
 import { DistributedLock } from 'nestjs-distributed-lock';
 import { lockTableMigration } from 'nestjs-distributed-lock/sequelize';
-import { rowsOf } from '../../../libs/lock/src/sql/rows';
+import { rowsOf } from '../../../libs/lock/src/sql/response-rows';
 import { eventually } from '../../support/eventually';
 import { openSequelize } from '../../support/orms/orms';
 import {

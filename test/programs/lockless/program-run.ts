@@ -1,5 +1,5 @@
 import { AsyncResource } from 'node:async_hooks';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import type { Client, Nesting } from './clients';
 import type { Body, Step } from './program';
 

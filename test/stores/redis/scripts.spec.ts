@@ -3,7 +3,7 @@ import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { processNamed, ScriptBench, START } from '../../support/script-bench';
 import { startRedis, type RedisServer } from '../../support/servers/redis-server';
-import { readReport } from '../../../libs/lock/src/stores/redis/core/wire';
+import { readReport } from '../../../libs/lock/src/stores/redis/core/reply-parser';
 
 const SCRIPTS = join(__dirname, '../../../libs/lock/src/stores/redis/core/scripts');
 

@@ -1,6 +1,6 @@
 import { describeOnDatabases } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
-import { inOrder } from '../../../libs/lock/src/sql/script';
+import { inOrder } from '../../../libs/lock/src/sql/statement-script';
 import { ConnectionGate } from '../../../libs/lock/src/data-layers/typeorm/pool/connection-gate';
 import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 

@@ -10,7 +10,7 @@ import { eventually } from '../../support/eventually';
 import { describeWithTwin, outcome, wish } from '../../support/typeorm/lock-bench';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../libs/lock/src/contracts/lock-strategy';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 
 /** Writes a row of its own whenever an order is inserted. */
 @EventSubscriber()

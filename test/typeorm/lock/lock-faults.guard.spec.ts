@@ -13,7 +13,7 @@ import type {
   StrategyLease,
 } from '../../../libs/lock/src/contracts/lock-strategy';
 import { lockIdentity } from '../../../libs/lock/src/sql/lock-table';
-import { Arena } from '../../../libs/lock/src/testing/strategy-contract/arena';
+import { Arena } from '../../../libs/lock/src/testing/strategy-contract/test-arena';
 import { typeormLock } from '../../../libs/lock/src/data-layers/typeorm/lock/typeorm-lock';
 import { needsLinux, notRun } from '../../support/not-run';
 

@@ -1,7 +1,7 @@
 /** Work for after the commit waits for transactions without a callback too, and is dropped with them. */
 import { afterCommit } from 'nestjs-distributed-lock';
 import type { QueryRunner } from 'typeorm';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../../support/eventually';
 import { describeRunners, type Work } from './runner-bench';
 

@@ -1,6 +1,6 @@
 import { LockLostError, outsideLocks } from 'nestjs-distributed-lock';
 import { DataSource, type EntityManager } from 'typeorm';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { describeRunners, MANAGER, untilLost } from './runner-bench';
 
 class Context {}

@@ -6,7 +6,7 @@ import {
   type TransactionCommitEvent,
   TransactionNotStartedError,
 } from 'typeorm';
-import { gate } from '../../../libs/lock/src/testing/strategy-contract/checks';
+import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
 import { eventually } from '../../support/eventually';
 import { describeRunners, type Work } from './runner-bench';
 

@@ -3,7 +3,7 @@ import { promisify } from 'node:util';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { Client } from 'pg';
 import type { EntityManager, QueryRunner } from 'typeorm';
-import { rowsOf } from '../../../libs/lock/src/sql/rows';
+import { rowsOf } from '../../../libs/lock/src/sql/response-rows';
 import { describeRunners, type Work } from '../runners/runner-bench';
 import { onRunnersOf, tenant, unwrapAll, wrap } from './hooks';
 

@@ -1,6 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { DataSource } from 'typeorm';
-import { poolSizeOf } from '../../../libs/lock/src/data-layers/typeorm/internals/pools';
+import { poolSizeOf } from '../../../libs/lock/src/data-layers/typeorm/internals/pool-inspection';
 import { beforeTimer } from '../../support/before-timer';
 import { describeOnDatabases, outcome } from '../../support/typeorm/lock-bench';
 import { Order } from '../../support/typeorm/stock.entity';

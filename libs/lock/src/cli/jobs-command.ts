@@ -8,12 +8,12 @@ import { maskSettings } from '../utils/secrets.js';
 import { storedKey } from '../contracts/keys/stored-key.js';
 import { forgetJob, listJobs } from '../core/features/jobs/job-records.js';
 import { count } from '../observe/watch/model/formatting.js';
-import { ExitCode, type JobCommand } from './command-line.js';
-import { formatJobs } from './jobs-text.js';
-import type { Store } from './store.js';
+import { ExitCode, type JobCommand } from './argument-parser.js';
+import { formatJobs } from './job-formatter.js';
+import type { Store } from './cli-store.js';
 import type { CommandIo } from './command-io.js';
-import { formatJson } from './text.js';
-import { awaitStoreResponse, withStore } from './with-store.js';
+import { formatJson } from './lock-formatter.js';
+import { awaitStoreResponse, withStore } from './store-opener.js';
 
 const WHO_HAS_RECORDS =
   'A job has a record if it has @ExclusiveJob and a schedule, runs once per tick, uses redisLock() or sqlLock(), and a server has started with it.';

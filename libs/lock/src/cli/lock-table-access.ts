@@ -1,5 +1,5 @@
 /** Lets the CLI reach the lock table of a SQL database without an ORM, through the drivers of `sqlLock()`. */
-import { errorText } from '../sql/failures.js';
+import { errorText } from '../sql/database-errors.js';
 import { type LockTable, lockTableIn } from '../sql/lock-table.js';
 import { MYSQL } from '../sql/mysql/mysql.js';
 import { POSTGRES } from '../sql/postgres/postgres.js';
@@ -7,9 +7,9 @@ import type { SqlDatabase } from '../sql/sql-database.js';
 import type { SqlDriver } from '../stores/sql/drivers/driver.js';
 import { mysqlDriver } from '../stores/sql/drivers/mysql2.js';
 import { pgDriver } from '../stores/sql/drivers/pg.js';
-import { sourceOfUrl } from '../stores/sql/drivers/url-source.js';
-import { type StoreAddress, UsageError } from './command-line.js';
-import { databaseAt } from './store.js';
+import { sourceOfUrl } from '../stores/sql/drivers/url-settings.js';
+import { type StoreAddress, UsageError } from './argument-parser.js';
+import { databaseAt } from './cli-store.js';
 
 /** What the CLI needs to send statements to the lock table. */
 export interface LockTableAccess {

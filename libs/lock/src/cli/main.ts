@@ -2,8 +2,8 @@
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 import { withoutSecrets } from '../utils/secrets.js';
-import { runCommand } from './command.js';
-import { ExitCode } from './command-line.js';
+import { runCommand } from './command-dispatcher.js';
+import { ExitCode } from './argument-parser.js';
 import type { CommandIo } from './command-io.js';
 
 /*

@@ -2,15 +2,15 @@ import { LockUnavailableError } from '../contracts/lock-error.js';
 import type { PostedNotice } from '../contracts/trouble-notices.js';
 import { isTableError } from '../contracts/internal/table-errors.js';
 import { parseNotices, lockStateFromNotices } from '../observe/watch/trouble-notices.js';
-import { errorText } from '../sql/failures.js';
+import { errorText } from '../sql/database-errors.js';
 import { NoticeTable } from '../sql/notice-table.js';
 import type { PurgedDatabase } from '../sql/table-purge.js';
 import { failureIn } from '../stores/sql/drivers/driver.js';
 import { SerialConnection } from '../stores/sql/serial-connection.js';
 import { sqlLock } from '../stores/sql/sql-lock.js';
-import type { StoreAddress } from './command-line.js';
+import type { StoreAddress } from './argument-parser.js';
 import { lockTableAt } from './lock-table-access.js';
-import { databaseAt, strategyOf, type Store } from './store.js';
+import { databaseAt, strategyOf, type Store } from './cli-store.js';
 
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;

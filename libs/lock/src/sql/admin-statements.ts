@@ -1,6 +1,6 @@
 import { randomBytes } from 'node:crypto';
 import type { LockIdentity } from './lock-table.js';
-import type { Statements } from './script.js';
+import type { Statements } from './statement-script.js';
 
 /**
  * The statements that inspect or end the locks and sessions of other connections. They run on a connection that has no transaction.

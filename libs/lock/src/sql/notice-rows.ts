@@ -17,7 +17,7 @@ import type { Notice, PostedNotice } from '../contracts/trouble-notices.js';
 import { encodeRecord } from './job-table.js';
 import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
 import { POST_INTERVAL_MS } from './notice-timer.js';
-import type { StatementResult } from './script.js';
+import type { StatementResult } from './statement-script.js';
 
 /** A notice that is older than this belongs to a process that has ended or is paused. */
 export const MAX_AGE_MS = 3 * POST_INTERVAL_MS;

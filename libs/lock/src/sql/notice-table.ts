@@ -19,7 +19,7 @@ import {
   type NoticeRow,
 } from './notice-rows.js';
 import { POST_INTERVAL_MS } from './notice-timer.js';
-import type { StatementResult } from './script.js';
+import type { StatementResult } from './statement-script.js';
 import type { PurgedDatabase } from './table-purge.js';
 
 /** How long a release waits for the holder's process. Less than the default `--timeout` of the CLI. */

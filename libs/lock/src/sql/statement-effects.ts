@@ -1,6 +1,13 @@
 /** Tells whether a statement reads or writes, and which tables. It uses the effects that the client reports, or else the SQL text. */
 import type { Statement } from '../contracts/data-layer.js';
-import { isRead, mayRead, PLAIN_WRITE, statementsOf, tableWrittenBy, type SqlFamily } from './statements.js';
+import {
+  isRead,
+  mayRead,
+  PLAIN_WRITE,
+  statementsOf,
+  tableWrittenBy,
+  type SqlFamily,
+} from './sql-text-analysis.js';
 
 export function onlyReads(statement: Statement): boolean {
   if (typeof statement === 'string') return isRead(statement);

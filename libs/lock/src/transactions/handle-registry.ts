@@ -7,7 +7,7 @@ import { attempt, ownValue } from '../utils/provider-proxies.js';
 import { processGlobal } from '../utils/process-global.js';
 import { runAt } from '../core/call-tree/frames.js';
 import type { Placement } from '../core/context/ambient-contexts.js';
-import type { Level } from './state/level.js';
+import type { Level } from './state/transaction-level.js';
 import type { Transaction } from './state/transaction.js';
 
 /** An open transaction, and the savepoint in it that a handle was made for. */

@@ -9,7 +9,7 @@ import { ambientTransactionRunner } from '../core/context/ambient-contexts.js';
 import { findHandleTarget, findFailedTransaction, levelOf, type HandleTarget } from './handle-registry.js';
 import { findNestedHandles } from './handles-in-arguments.js';
 import { isLevelFrame } from './state/transaction.js';
-import { TransactionsOfCall } from './transactions-of-call.js';
+import { TransactionsOfCall } from './call-transactions.js';
 import { refusalInUntracked } from './guards/untracked-transactions.js';
 
 /** Connects the calls of one application to its transactions. */

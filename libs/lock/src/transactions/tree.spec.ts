@@ -9,9 +9,9 @@ import {
   outsideLocks,
 } from '../index.js';
 import { LockTestingModule, TestLocks } from '../entries/testing.js';
-import { gate } from '../testing/strategy-contract/checks.js';
+import { gate } from '../testing/strategy-contract/assertions.js';
 import { asAwaitedListeners, asListeners } from '../core/features/events/listener-delay.js';
-import { Level } from './state/level.js';
+import { Level } from './state/transaction-level.js';
 import { Transaction } from './state/transaction.js';
 
 const nextTurn = realTurn;

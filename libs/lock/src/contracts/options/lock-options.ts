@@ -1,7 +1,7 @@
 /** The options of a lock: their types, their defaults, and the checks of their values. */
 import { MAX_TIMER_MS } from '../../utils/with-timeout.js';
 import { LockConfigurationError, LockError, type LockBusyError } from '../lock-error.js';
-import type { OptionNames } from './known-options.js';
+import type { OptionNames } from './unknown-option-check.js';
 import {
   parseSettings,
   isUnset,
@@ -10,7 +10,7 @@ import {
   withGettersOf,
   type SettingKinds,
   type Settings,
-} from './settings.js';
+} from './text-settings.js';
 
 /** The options of a lock. Durations are milliseconds, or text such as `'30s'` and `'5m'`. */
 export interface LockOptions<Result = unknown> {

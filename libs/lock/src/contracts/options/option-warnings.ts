@@ -8,7 +8,7 @@
  */
 import { Logger } from '../../utils/logger.js';
 import { maskSettings } from '../../utils/secrets.js';
-import { parseSetting } from './settings.js';
+import { parseSetting } from './text-settings.js';
 
 /** Durations that are rarely meant to be shorter than a second. */
 const LONG_DURATIONS = [

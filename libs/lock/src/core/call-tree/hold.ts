@@ -12,7 +12,7 @@ import {
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
 import { runAsStoreRequest, type TreeNode } from './frames.js';
-import type { TimeLimit } from './time-limit.js';
+import type { TimeLimit } from './hold-at-most-timer.js';
 import { TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 import { Latch } from '../../utils/promises.js';
 

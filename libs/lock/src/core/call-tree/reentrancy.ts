@@ -31,7 +31,7 @@ import {
   type ManualTransactionNode,
   type SharedKey,
 } from './manual-transactions.js';
-import { isBlockedByMinimumHold, startMinimumHold } from './minimum-holds.js';
+import { isBlockedByMinimumHold, startMinimumHold } from './hold-at-least-tracker.js';
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 

@@ -2,7 +2,7 @@
 import { readDuration } from '../../contracts/options/lock-options.js';
 import { currentFrame, type TreeNode } from '../call-tree/frames.js';
 import type { Hold } from '../call-tree/hold.js';
-import type { TimeLimit } from '../call-tree/time-limit.js';
+import type { TimeLimit } from '../call-tree/hold-at-most-timer.js';
 import type { HoldingCall } from './holding-call.js';
 
 /**

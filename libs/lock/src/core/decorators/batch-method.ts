@@ -2,10 +2,10 @@
  * Checks the contract of a method with `batch`: its last argument is a list, and it returns one result per item, in the order of the items.
  */
 import { inspect, types as kinds } from 'node:util';
-import { canEmptyContext } from '../../utils/empty-context.js';
+import { canEmptyContext } from '../../utils/empty-async-context.js';
 import type { BatchMethod, BatchPart } from '../call/call-spec.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { parseSetting } from '../../contracts/options/settings.js';
+import { parseSetting } from '../../contracts/options/text-settings.js';
 import type { BatchOption } from './lock-decorator-types.js';
 import { parameterNames, parametersInClass } from './parameter-names.js';
 

@@ -1,6 +1,6 @@
 // The decorator wraps a method in a function that builds the keys from the arguments, and passes the call to the injected `LockHost`.
 // `../execution/lock-executor.ts` has the map of `core/`.
-import type { OptionNames } from '../../contracts/options/known-options.js';
+import type { OptionNames } from '../../contracts/options/unknown-option-check.js';
 import {
   LOCK_OPTIONS,
   readLockOptions,
@@ -8,10 +8,10 @@ import {
   type OptionList,
 } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError, type LockBusyError } from '../../contracts/lock-error.js';
-import type { Settings } from '../../contracts/options/settings.js';
+import type { Settings } from '../../contracts/options/text-settings.js';
 import { limitsWait } from '../features/events/event-waits.js';
 import type { EventSource } from '../call/call-spec.js';
-import { FixedKeys } from '../features/jobs/static-job-keys.js';
+import { FixedKeys } from '../features/jobs/fixed-job-keys.js';
 import { runWatched } from '../features/jobs/job-call-observer.js';
 import { batchKeepsNoWrites, batchMethodOf, batchPartOf, withoutBatch } from './batch-method.js';
 import { eventSourceDetectorOf, handleEvent } from '../features/events/event-handlers.js';

@@ -1,8 +1,8 @@
 /** `@ExclusiveJob` locks a scheduled method, and stores the metadata by which `nest/schedules` runs each tick on one server. */
-import type { OptionNames } from '../../contracts/options/known-options.js';
+import type { OptionNames } from '../../contracts/options/unknown-option-check.js';
 import { checkDuration, COMMON_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { isUnset, parseSetting, type Settings } from '../../contracts/options/settings.js';
+import { isUnset, parseSetting, type Settings } from '../../contracts/options/text-settings.js';
 import { lockDecorator } from './distributed-lock.decorator.js';
 import { labelOf } from './method-wrapping.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
@@ -85,7 +85,7 @@ export function ExclusiveJob<Key extends LockKey>(
 const OPTIONS: OptionNames<ExclusiveJobOptions> = { ...COMMON_OPTIONS, oncePerTick: true, catchUp: true };
 
 /**
- * The metadata that `@ExclusiveJob` stores on a method. `nest/schedules/method-jobs.ts` combines it with the method's schedule, whose
+ * The metadata that `@ExclusiveJob` stores on a method. `nest/schedules/job-metadata-lookup.ts` combines it with the method's schedule, whose
  * decorator may run later.
  */
 export interface DeclaredJob {

@@ -1,12 +1,12 @@
-/** `@Leader` only stores metadata and guards against direct calls. `leaders.ts` starts the elections when the application starts. */
-import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
+/** `@Leader` only stores metadata and guards against direct calls. `leader-method-runner.ts` starts the elections when the application starts. */
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/unknown-option-check.js';
 import {
   readLockOptions,
   readOptionalDuration,
   type LockOptions,
 } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import type { Settings } from '../../contracts/options/settings.js';
+import type { Settings } from '../../contracts/options/text-settings.js';
 import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import { runWithSimulatedLocks } from '../context/unlocked-test-calls.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../service/leader-election.js';

@@ -7,7 +7,7 @@ import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
 import { LockError } from '../../contracts/lock-error.js';
 import { GRACE_PERIOD, type LockState, type LockRequest } from '../../contracts/lock-strategy.js';
 import { Logger } from '../../utils/logger.js';
-import { startInEmptyContext } from '../../utils/empty-context.js';
+import { startInEmptyContext } from '../../utils/empty-async-context.js';
 import type { AcquiredLocks, CallList, TrackedLock } from './lock-tracker.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
 import { adviceOnKeyless, adviceOnLease, adviceOnNesting, adviceOnPool, isNested } from './wait-advice.js';

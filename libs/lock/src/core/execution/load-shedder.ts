@@ -8,7 +8,7 @@
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
 import { currentFrame, holderAround } from '../call-tree/frames.js';
-import { FILLING_SHARE, FreeHeap } from './free-heap.js';
+import { FILLING_SHARE, FreeHeap } from './heap-monitor.js';
 import type { CallSpec } from '../call/call-spec.js';
 import type { CallList } from '../diagnostics/lock-tracker.js';
 

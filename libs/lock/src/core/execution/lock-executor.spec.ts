@@ -23,7 +23,7 @@ import { memoryLock } from '../../stores/memory/index.js';
 import { currentFrame } from '../call-tree/frames.js';
 import { currentLease, type Lease } from '../call/lease.js';
 import type { CallSpec } from '../call/call-spec.js';
-import { withWaitSignal } from '../context/wait-signal.js';
+import { withWaitSignal } from '../context/request-abort-signal.js';
 import type { LockExecutor } from './lock-executor.js';
 import { LockRuntime } from '../runtime/lock-runtime.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';

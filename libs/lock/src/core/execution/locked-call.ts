@@ -7,7 +7,7 @@ import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { activeFrame, runAt, runInside, type Frame } from '../call-tree/frames.js';
 import type { Hold } from '../call-tree/hold.js';
 import type { Lender } from '../call-tree/reentrancy.js';
-import { TimeLimit } from '../call-tree/time-limit.js';
+import { TimeLimit } from '../call-tree/hold-at-most-timer.js';
 import { scopeAround } from '../call-tree/transaction-scope.js';
 import { Latch } from '../../utils/promises.js';
 import type { CallKey } from '../call/call-keys.js';
@@ -15,8 +15,8 @@ import type { PoolWait } from '../call/holding-call.js';
 import type { CallTransactions, Coordinator, MethodHooks } from '../call/transaction-port.js';
 import type { MaskedLossWarning } from '../diagnostics/masked-loss-warning.js';
 import { Lease, type LeasedCall } from '../call/lease.js';
-import { removeListenersAfter } from './signal-cleanup.js';
-import { weakFollowerOf } from './weak-signal.js';
+import { removeListenersAfter } from './abort-listener-cleanup.js';
+import { weakFollowerOf } from './weak-abort-signal.js';
 
 /** How long a call with `waitTime: 0` waits for a release that its strategy makes in the background: see `finish`. */
 const MAX_RELEASE_WAIT_MS = 250;
@@ -153,7 +153,7 @@ export class LockedCall implements Lender, LeasedCall {
 
   /**
    * The signal that the application gets as `lease.signal`. It aborts with {@link signal}, but its listeners must not keep the call in
-   * memory after the locks have ended: see `weak-signal.ts` and `signal-cleanup.ts`.
+   * memory after the locks have ended: see `weak-abort-signal.ts` and `abort-listener-cleanup.ts`.
    */
   get signalOfLease(): AbortSignal {
     const { signal, holds } = this;

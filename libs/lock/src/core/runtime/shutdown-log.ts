@@ -1,8 +1,8 @@
-/** Logs the calls and `afterCommit()` callbacks that the shutdown cuts off. `features/events/drop-log.ts` logs the dropped events. */
+/** Logs the calls and `afterCommit()` callbacks that the shutdown cuts off. `features/events/dropped-event-log.ts` logs the dropped events. */
 import { RAISE_SHUTDOWN_TIMEOUT } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
 import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
-import { keyList } from '../features/events/drop-log.js';
+import { keyList } from '../features/events/dropped-event-log.js';
 import type { CallList } from '../diagnostics/lock-tracker.js';
 
 /**

@@ -4,7 +4,7 @@
  *
  *     Nest                              phase       the library
  *     before all onModuleDestroy        retiring    begins no tick of a job and no leadership
- *     onModuleDestroy                               tells methods with @Leader to stop (`leaders.ts`)
+ *     onModuleDestroy                               tells methods with @Leader to stop (`leader-method-runner.ts`)
  *     beforeApplicationShutdown         draining    gives waiters a second, and holders `shutdownTimeout`
  *     closes servers and consumers                  lets events wait; in-process events get only a second while a consumer is open
  *     before all onApplicationShutdown  events      lets events, late calls and follow-ups finish, while the databases are open

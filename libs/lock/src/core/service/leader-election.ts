@@ -155,7 +155,7 @@ export class LeaderElection {
     try {
       this.logger.log(`${event.label} leads ${this.quotedKey} now.`);
       this.app.events.emit('leadershipGained', { ...event, token: held.token });
-      // The work is awaited without a limit, even after the lock is lost. Only `@Leader` stops waiting for its method: see `leaders.ts`.
+      // The work is awaited without a limit, even after the lock is lost. Only `@Leader` stops waiting for its method: see `leader-method-runner.ts`.
       if (!term.signal.aborted) await held.run(() => this.candidate.work(term.signal, held));
       if (held.isLost) end({ reason: 'lost', error: held.signal.reason }, held.signal.reason);
       end({ reason: 'finished' });

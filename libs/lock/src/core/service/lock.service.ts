@@ -4,7 +4,7 @@
  */
 import { Observable } from 'rxjs';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../contracts/job-record.js';
-import type { OptionNames } from '../../contracts/options/known-options.js';
+import type { OptionNames } from '../../contracts/options/unknown-option-check.js';
 import {
   LOCK_OPTIONS,
   readLockOptions,
@@ -19,13 +19,13 @@ import { checkKey } from '../../contracts/keys/lock-key.js';
 import type { LockList, LockListOptions } from '../../contracts/lock-list.js';
 import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
 import type { LockState, LockStrategy } from '../../contracts/lock-strategy.js';
-import { parseSettings, isUnset, type Settings } from '../../contracts/options/settings.js';
+import { parseSettings, isUnset, type Settings } from '../../contracts/options/text-settings.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
 import { forgetJob, listJobs } from '../features/jobs/job-records.js';
 import { LeaderElection, DEFAULT_RETRY_DELAY_MS, noLeadInTransaction } from './leader-election.js';
 import { namesRowIn } from '../call/call-keys.js';
 import { hasToken, readToken, tokensUnchecked, type ForceReleaseOptions } from './force-release-options.js';
-import { checkValues } from './missing-key-values.js';
+import { checkValues } from './missing-key-value-check.js';
 import type { Lease } from '../call/lease.js';
 import type { CallSpec } from '../call/call-spec.js';
 import type { LockRuntime } from '../runtime/lock-runtime.js';

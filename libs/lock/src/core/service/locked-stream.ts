@@ -3,7 +3,7 @@ import { defer, type Observable, type Subscriber } from 'rxjs';
 import type { Lease } from '../call/lease.js';
 import type { CallSpec } from '../call/call-spec.js';
 import type { LockExecutor } from '../execution/lock-executor.js';
-import { lockTransactionAround, noStreamInTransaction, tearDown } from './stream-log.js';
+import { lockTransactionAround, noStreamInTransaction, tearDown } from './stream-errors.js';
 
 interface ObservedStream<T> {
   readonly source: (lease: Lease) => Observable<T>;

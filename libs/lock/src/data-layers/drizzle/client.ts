@@ -6,8 +6,8 @@ import { type Method } from '../../utils/wrap-method.js';
 import { familyOf, type Prepared, type Query } from './private-members.js';
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { withText, type KnownClient, type ParameterGate } from '../../contracts/internal/database-client.js';
-import { iterateAndDrain, type Connection } from './rows.js';
-import { copyOfValues } from '../shared/query-values.js';
+import { iterateAndDrain, type Connection } from './iterator-drain.js';
+import { copyOfValues } from '../shared/copy-query-values.js';
 
 export const DRIZZLE: KnownClient = {
   name: 'Drizzle',

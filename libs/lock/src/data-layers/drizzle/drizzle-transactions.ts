@@ -1,10 +1,10 @@
 /** `drizzleTransactions()`, the public factory that provides `transaction: true` for an injected Drizzle client. */
 import type { InjectionToken } from '@nestjs/common';
 import type { LockTransactionsFactory } from '../../contracts/lock-transactions.js';
-import type { Settings } from '../../contracts/options/settings.js';
-import { unsupportedDatabase } from '../../sql/databases.js';
+import type { Settings } from '../../contracts/options/text-settings.js';
+import { unsupportedDatabase } from '../../sql/database-detection.js';
 import type { InjectedClientOptions } from '../shared/client-options.js';
-import { injectedTransactions, type ClientKind } from '../shared/injected-transactions.js';
+import { injectedTransactions, type ClientKind } from '../shared/injected-client-discovery.js';
 import { DrizzleLayer } from './drizzle-layer.js';
 import {
   entityKindOf,

@@ -8,15 +8,15 @@
  * | the client's session        | `transaction`                        | without a layer, a lock inside lasts until the commit |
  * | each such `tx`              | `transaction`                        | postgres.js makes savepoints past the session         |
  */
-import { guardClass } from '../shared/guard-class.js';
+import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { hasMethods } from '../../utils/private-members.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
 import { levelAround } from '../../transactions/state/transaction.js';
-import { ClientTransactions } from '../shared/client-transactions.js';
-import { sendLazyQueriesOutside } from '../shared/lazy-queries.js';
+import { ClientTransactions } from '../shared/client-transaction-tracker.js';
+import { sendLazyQueriesOutside } from '../shared/lazy-queries-outside-locks.js';
 import { DRIZZLE, PREPARE_METHODS, SEND_METHODS } from './client.js';
 import {
   familyOf,
@@ -29,7 +29,7 @@ import {
   type Session,
   type Work,
 } from './private-members.js';
-import { readDrizzleFromPrimary } from './replicas.js';
+import { readDrizzleFromPrimary } from './primary-reads.js';
 
 export const DRIZZLE_WATCH: ClientWatch = {
   integration: 'clients',

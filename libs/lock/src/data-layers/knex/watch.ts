@@ -7,13 +7,13 @@
  * | its context                     | `transaction` and `withUserParams` | a lock inside lasts until the commit |
  * | a `tx` without a callback       | `commit`                           | Knex would hide a refusal of that    |
  */
-import { guardClass } from '../shared/guard-class.js';
+import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { manualTransactionsByHandle } from '../../transactions/layers/observed-orm.js';
 import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
-import { ClientTransactions } from '../shared/client-transactions.js';
+import { ClientTransactions } from '../shared/client-transaction-tracker.js';
 import { familyOf, KNEX, type Knex } from './client.js';
 
 type Query = Parameters<Knex['client']['query']>[1];

@@ -4,7 +4,7 @@
  */
 import { withText, type ClientGate, type KnownClient } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
-import type { SqlFamily } from '../../sql/statements.js';
+import type { SqlFamily } from '../../sql/sql-text-analysis.js';
 
 export const KYSELY: KnownClient = {
   name: 'Kysely',

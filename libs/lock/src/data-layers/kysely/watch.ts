@@ -7,7 +7,7 @@
  * | the classes of its transactions' builders | `execute`, and the two methods that copy them  | a lock inside lasts until the commit |
  * | each `tx`, and its executor              | the methods that send a statement, or copy them | a statement shows its transaction    |
  */
-import { guardClass } from '../shared/guard-class.js';
+import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { hasMethods } from '../../utils/private-members.js';
 import { ownerOf } from '../../utils/provider-proxies.js';
@@ -15,7 +15,7 @@ import { processGlobal } from '../../utils/process-global.js';
 import { wrapMethod } from '../../utils/wrap-method.js';
 import { manualTransactionsByHandle } from '../../transactions/layers/observed-orm.js';
 import { sendObserved, ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
-import { ClientTransactions } from '../shared/client-transactions.js';
+import { ClientTransactions } from '../shared/client-transaction-tracker.js';
 import {
   familyOf,
   KYSELY,

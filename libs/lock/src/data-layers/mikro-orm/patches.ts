@@ -4,9 +4,9 @@
  * | where                                    | what                                | file                                |
  * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
- * | the handle of each transaction           | the methods that send queries       | `route-knex.ts`, `route-kysely.ts`  |
- * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/accessors.ts`             |
- * | the loader of a call's entity manager    | `populate`                          | `own-collections.ts`                |
+ * | the handle of each transaction           | the methods that send queries       | `knex-transaction-routing.ts`, `kysely-transaction-routing.ts`  |
+ * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/property-use-tracker.ts`             |
+ * | the loader of a call's entity manager    | `populate`                          | `per-call-collections.ts`                |
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
  * | the class `UnitOfWork`                   | `lock` and `commit`                 | below                               |
  *
@@ -14,7 +14,7 @@
  * locked method makes, so that a rollback undoes only those. `populate` lets a method and its caller use different `populateWhere` filters.
  *
  * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads record the condition
- * (`entities/refresh/loads.ts`). They change no argument and no result, and send no query.
+ * (`entities/refresh/load-recorder.ts`). They change no argument and no result, and send no query.
  */
 import {
   Collection,
@@ -25,9 +25,9 @@ import {
   WrappedEntity,
 } from '@mikro-orm/core';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
-import { recordVersionCheck } from './entities/checked-versions.js';
-import { trackCommit } from './entities/flushes.js';
-import { recordJoins } from './entities/refresh/joins.js';
+import { recordVersionCheck } from './entities/optimistic-lock-versions.js';
+import { trackCommit } from './entities/flush-tracker.js';
+import { recordJoins } from './entities/refresh/join-recorder.js';
 import { POPULATE_FIELD, sampleBuilder } from './private-members.js';
 import {
   keepFilters,
@@ -36,7 +36,7 @@ import {
   recordRefresh,
   recordSchema,
   recordTargetLoad,
-} from './entities/refresh/loads.js';
+} from './entities/refresh/load-recorder.js';
 
 export function watchLoads(em: EntityManager): void {
   /** `find()`, `findOne()` and `populate()`, with every strategy. */

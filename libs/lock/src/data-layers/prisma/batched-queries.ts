@@ -5,8 +5,8 @@
  * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
  */
 import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
-import type { Level } from '../../transactions/state/level.js';
-import { QueryRuns, type QueryRun } from './query-runs.js';
+import type { Level } from '../../transactions/state/transaction-level.js';
+import { QueryRuns, type QueryRun } from './lazy-query-reruns.js';
 import type { Handle, LazyQuery, Request } from './private-members.js';
 
 interface Repeat extends Handle {

@@ -4,8 +4,8 @@
 import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
 import type { KnownClient, ParameterGate, Undoable } from '../../contracts/internal/database-client.js';
-import { guardRollbacks } from './rollback.js';
-import { QueryRuns, type QueryRun } from './query-runs.js';
+import { guardRollbacks } from './rollback-timeout-guard.js';
+import { QueryRuns, type QueryRun } from './lazy-query-reruns.js';
 
 export const PRISMA: KnownClient = {
   name: 'Prisma',

@@ -7,14 +7,14 @@
  * | the client              | `$transaction`    | without a layer, a lock inside lasts until the commit                 |
  */
 import { isProxy } from 'node:util/types';
-import { guardClass } from '../shared/guard-class.js';
+import { guardClass } from '../shared/statement-guard-patch.js';
 import type { Statement } from '../../contracts/data-layer.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { wrapMethod, type Method } from '../../utils/wrap-method.js';
 import { runAt } from '../../core/call-tree/frames.js';
 import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
-import { ClientTransactions } from '../shared/client-transactions.js';
+import { ClientTransactions } from '../shared/client-transaction-tracker.js';
 import { sendIn } from './batched-queries.js';
 import { effectsOf } from './client.js';
 import {
@@ -27,7 +27,7 @@ import {
   type Options,
   type Request,
 } from './private-members.js';
-import { readPrismaFromPrimary } from './replicas.js';
+import { readPrismaFromPrimary } from './primary-reads.js';
 
 export const PRISMA_WATCH: ClientWatch = {
   integration: 'clients',

@@ -1,5 +1,5 @@
 /** A ready-made migration with which an application that uses Sequelize creates the lock table. */
-import { unsupportedDatabase } from '../../sql/databases.js';
+import { unsupportedDatabase } from '../../sql/database-detection.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { lockTableIn } from '../../sql/lock-table.js';
 import { createLockTable } from '../../sql/mysql-family/mysql-family-schema.js';

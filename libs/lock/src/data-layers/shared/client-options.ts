@@ -3,9 +3,9 @@
  * checks.
  */
 import type { InjectionToken } from '@nestjs/common';
-import { checkKnownOptions } from '../../contracts/options/known-options.js';
+import { checkKnownOptions } from '../../contracts/options/unknown-option-check.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { parseSettings } from '../../contracts/options/settings.js';
+import { parseSettings } from '../../contracts/options/text-settings.js';
 import type { DataLayerOptions } from '../../transactions/layers/layer-transactions.js';
 
 /**

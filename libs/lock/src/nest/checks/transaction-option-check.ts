@@ -5,12 +5,12 @@
 import { limitOf, transactionOf } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
-import { jobOf } from '../schedules/method-jobs.js';
-import { type LockedApplication } from '../setup/locked-methods.js';
+import { jobOf } from '../schedules/job-metadata-lookup.js';
+import { type LockedApplication } from '../setup/locked-method-setup.js';
 import { methodsOf } from '../setup/provider-discovery.js';
 import { classOf } from '../setup/provider-discovery.js';
 import { providedObjectsOf } from '../setup/provider-discovery.js';
-import { StrategyTransactions } from '../setup/strategy-transactions.js';
+import { StrategyTransactions } from '../setup/strategy-transaction-check.js';
 
 /** @throws {LockConfigurationError} a method must say whether it has a transaction. */
 export function checkTransactionChoices(

@@ -40,7 +40,7 @@ import {
   toHttpException,
   type LockHttpOptions,
 } from 'nestjs-distributed-lock';
-import { nodeResponse, type HttpResponse } from './http-response.js';
+import { nodeResponse, type HttpResponse } from './http-response-utils.js';
 
 const SECRET = /stock|secret|server-7/;
 const context = { key: 'stock:secret', cause: new Error('secret') };

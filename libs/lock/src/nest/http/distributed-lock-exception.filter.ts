@@ -12,13 +12,13 @@ import { LockError } from '../../contracts/lock-error.js';
 import { logError } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
-import { nodeResponse, type HttpResponse } from './http-response.js';
+import { nodeResponse, type HttpResponse } from './http-response-utils.js';
 import {
   errorResponseOf,
   type LockErrorResponse,
   type LockHttpOptions,
   type LogLevel,
-} from './lock-http-answers.js';
+} from './lock-error-responses.js';
 
 /** The injection token of the `http` options. */
 export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-options');

@@ -44,7 +44,7 @@ import {
   tap,
   timeout,
 } from 'rxjs';
-import { nodeResponse, type HttpResponse } from './http-response.js';
+import { nodeResponse, type HttpResponse } from './http-response-utils.js';
 import { eventually } from 'test/support/eventually';
 
 @Injectable()

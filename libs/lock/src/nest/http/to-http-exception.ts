@@ -2,7 +2,7 @@ import type { ArgumentsHost, HttpException } from '@nestjs/common';
 import { LockError } from '../../contracts/lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { DistributedLockExceptionFilter } from './distributed-lock-exception.filter.js';
-import type { HttpResponse } from './http-response.js';
+import type { HttpResponse } from './http-response-utils.js';
 
 /**
  * The library's exception filter of each started application. `toHttpException` gets the application's `http` option from that filter,

@@ -14,7 +14,7 @@ import {
   type Type,
 } from '@nestjs/common';
 import { ModulesContainer } from '@nestjs/core';
-import { onEachServer } from '../integrations/event-consumers.js';
+import { onEachServer } from '../integrations/event-consumer-patches.js';
 
 /**
  * The steps that `LockModule` runs around the application's hooks. A step is called more than once, and must do nothing the second time.

@@ -27,12 +27,12 @@ import {
   type LockModuleOptions,
   strategyFactories,
 } from '../setup/lock-module-options.js';
-import { Leaders } from './leaders.js';
+import { Leaders } from './leader-method-runner.js';
 import type { LockTransactions } from '../../contracts/lock-transactions.js';
 import { LockOrderCheck } from '../../core/diagnostics/lock-order-warning.js';
 import { isOpenTransaction } from '../../data-layers/known-clients.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
-import { StrategyTransactions } from '../setup/strategy-transactions.js';
+import { StrategyTransactions } from '../setup/strategy-transaction-check.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 
 /** The injection token of the module's options after they have been validated and parsed. */

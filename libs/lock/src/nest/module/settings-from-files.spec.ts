@@ -16,7 +16,7 @@ import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { readCommandLine } from '../../cli/command-line.js';
+import { readCommandLine } from '../../cli/argument-parser.js';
 import { readLockOptions, resolveLockOptions } from '../../contracts/options/lock-options.js';
 import { readRedisOptions } from '../../stores/redis-server/redis-address.js';
 

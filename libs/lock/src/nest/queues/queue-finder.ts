@@ -7,7 +7,7 @@ import { types } from 'node:util';
 import type { ModulesContainer } from '@nestjs/core';
 import { attempt, ownValue } from '../../utils/provider-proxies.js';
 import { providedObjectsOf } from '../setup/provider-discovery.js';
-import { packageOf, type Queue, type QueuePackage } from './queue-packages.js';
+import { packageOf, type Queue, type QueuePackage } from './bull-adapters.js';
 
 /** How many entries of one collection are searched. A cache with millions of entries would otherwise slow the startup. */
 const MAX_SEARCHED_ENTRIES = 1_000;

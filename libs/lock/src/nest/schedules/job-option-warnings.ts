@@ -2,8 +2,8 @@
 import { printable } from '../../contracts/keys/lock-key.js';
 import { STRATEGIES_WITH_JOB_STORE } from '../../core/features/jobs/job-records.js';
 import { labelOf } from '../../core/decorators/method-wrapping.js';
-import { nextTickOf } from './cron/nest-schedule.js';
-import type { TickJob } from './ticks/tick-job.js';
+import { nextTickOf } from './cron/nest-schedule-adapter.js';
+import type { TickJob } from './ticks/tick-job-runner.js';
 
 /** Returns the warnings for the jobs that run once per tick. Call this after the scheduler has registered the jobs. */
 export function jobOptionWarnings(all: readonly TickJob[]): readonly string[] {

@@ -7,9 +7,9 @@ import { methodsOf } from '../setup/provider-discovery.js';
 import { classOf } from '../setup/provider-discovery.js';
 import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { jobOptionWarnings } from './job-option-warnings.js';
-import { locksOf, tickJobOf } from './method-jobs.js';
+import { locksOf, tickJobOf } from './job-metadata-lookup.js';
 import { checkTicksDiffer, TickCollisionDetector } from './ticks/tick-collision-check.js';
-import { TickJob, type JobParts } from './ticks/tick-job.js';
+import { TickJob, type JobParts } from './ticks/tick-job-runner.js';
 
 /** How often the jobs are polled for the effects of `setTime()`, `stop()` and `start()`. A poll sends nothing unless a job has changed. */
 const POLL_INTERVAL_MS = 1_000;

@@ -1,11 +1,15 @@
 /** Declares the options of `LockModule`, and validates them, so that a mistake fails the startup with a message that names the fix. */
 import { ConfigurableModuleBuilder, type Provider } from '@nestjs/common';
 import type { ModulesContainer } from '@nestjs/core';
-import { readHttpOptions, type LockHttpOptions } from '../http/lock-http-answers.js';
+import { readHttpOptions, type LockHttpOptions } from '../http/lock-error-responses.js';
 import { metadataOf } from '../../contracts/internal/factory-metadata.js';
 import { unbound } from '../../utils/provider-proxies.js';
 import type { LockIntegrations } from '../../contracts/integrations.js';
-import { checkKnownOptions, type OptionNames, type Usage } from '../../contracts/options/known-options.js';
+import {
+  checkKnownOptions,
+  type OptionNames,
+  type Usage,
+} from '../../contracts/options/unknown-option-check.js';
 import {
   readLockDefaults,
   readOptionalDuration,
@@ -24,7 +28,7 @@ import {
   parseSetting,
   withGettersOf,
   type Settings,
-} from '../../contracts/options/settings.js';
+} from '../../contracts/options/text-settings.js';
 import { missingUnitWarnings, strayQuoteWarnings } from '../../contracts/options/option-warnings.js';
 import { createDataSourceMatcher } from './data-source-names.js';
 

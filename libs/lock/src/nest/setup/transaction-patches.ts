@@ -23,7 +23,7 @@ import {
   looksLikeDataSource,
   MARK,
 } from '../../data-layers/typeorm/internals/private-members.js';
-import { sourceBehind } from '../../data-layers/typeorm/internals/proxies.js';
+import { sourceBehind } from '../../data-layers/typeorm/internals/proxy-unwrapping.js';
 import {
   patchClasses,
   patchDataSource,
@@ -32,7 +32,7 @@ import {
 import { transactionOfManager } from '../../data-layers/typeorm/runners/manager-contexts.js';
 import { missingMembersText, EARLY_RELEASE } from '../../utils/private-members.js';
 import { attempt } from '../../utils/provider-proxies.js';
-import { findTypeorm } from '../../data-layers/typeorm/internals/loaded-typeorm.js';
+import { findTypeorm } from '../../data-layers/typeorm/internals/typeorm-finder.js';
 
 /** What the patching has to report in the startup log. */
 export interface WatchReport {

@@ -1,5 +1,5 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { errorText, hasCode } from '../failures.js';
+import { errorText, hasCode } from '../database-errors.js';
 
 const NOT_SUPPORTED_YET = 1235;
 

@@ -1,6 +1,6 @@
 /** Makes queries of MariaDB and MySQL read the newest rows instead of their transaction's snapshot. */
-import { hasCode } from '../failures.js';
-import { quotedPartsOf, statementsOf, withoutQuoted } from '../statements.js';
+import { hasCode } from '../database-errors.js';
+import { quotedPartsOf, statementsOf, withoutQuoted } from '../sql-text-analysis.js';
 import { literal, quote } from './mysql-family.js';
 
 /** A SELECT that reads tables without locking them. Positions are those in the whole text. */

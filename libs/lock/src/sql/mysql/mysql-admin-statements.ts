@@ -1,11 +1,11 @@
 import type { Grant } from '../dialect.js';
-import { hasCode } from '../failures.js';
+import { hasCode } from '../database-errors.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
 import { tagLock } from '../mysql-family/mysql-family.js';
 import { schemaOf } from '../mysql-family/mysql-family-schema.js';
 import { WAITING_COMMENT } from './mysql.js';
 import { holderLock } from './mysql-routines.js';
-import { hasRows, inOrder, type Script, valueOf } from '../script.js';
+import { hasRows, inOrder, type Script, valueOf } from '../statement-script.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { AdminStatements } from '../admin-statements.js';
 

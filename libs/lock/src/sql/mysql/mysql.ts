@@ -1,5 +1,5 @@
 /** MySQL as a `SqlDatabase`: its error codes, the statements that write a fence, and helpers that limit a wait for a row. */
-import { hasCode } from '../failures.js';
+import { hasCode } from '../database-errors.js';
 import {
   cancelQuery,
   countdown,
@@ -16,7 +16,7 @@ import {
   tagLock,
   upsertFence,
 } from '../mysql-family/mysql-family.js';
-import { hasRows, type ScriptSession } from '../script.js';
+import { hasRows, type ScriptSession } from '../statement-script.js';
 import type { SqlDatabase } from '../sql-database.js';
 
 export const LOCK_NOWAIT = 3572;

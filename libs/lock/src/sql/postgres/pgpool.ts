@@ -6,7 +6,7 @@
  * Behind Pgpool, BEGIN therefore has a message of its own, and the next message begins with a write. Until the server has responded to the
  * probe, the library assumes that Pgpool is there.
  */
-import type { Script, Statements } from '../script.js';
+import type { Script, Statements } from '../statement-script.js';
 
 /**
  * Before a read, this makes Pgpool send the message to the primary. Pgpool's comment for that purpose has no effect with

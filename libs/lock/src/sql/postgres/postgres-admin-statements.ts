@@ -1,12 +1,12 @@
 /** The statements that inspect or end the locks and sessions of other connections on PostgreSQL. */
 import type { Grant } from '../dialect.js';
-import { hasCode } from '../failures.js';
+import { hasCode } from '../database-errors.js';
 import type { LockIdentity, LockTable } from '../lock-table.js';
 import { literal, NOW, tagComment } from './postgres.js';
 import { grantKey } from './postgres-routines.js';
 import { currentAdvisoryKey } from './postgres-schema.js';
 import type { AdminStatements } from '../admin-statements.js';
-import type { Statements } from '../script.js';
+import type { Statements } from '../statement-script.js';
 import { endSessionsByNumber, type Pgpool } from './pgpool.js';
 
 export class PostgresAdminStatements implements AdminStatements {

@@ -1,4 +1,4 @@
-import { isConfirmation } from '../../contracts/internal/lease-check.js';
+import { isConfirmation } from '../../contracts/internal/lease-confirmation.js';
 import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js';
 import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
 

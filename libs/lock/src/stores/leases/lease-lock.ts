@@ -1,10 +1,10 @@
 /** `leaseLock()`, the public factory that makes a strategy of a user's `LeaseStore`, and the options that it shares with `sqlLock()`. */
 import { withStrategyName, withMetadata } from '../../contracts/internal/factory-metadata.js';
-import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/unknown-option-check.js';
 import { checkDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockStrategyFactory, StrategyContext } from '../../contracts/lock-strategy.js';
-import { parseSettings, type Settings } from '../../contracts/options/settings.js';
+import { parseSettings, type Settings } from '../../contracts/options/text-settings.js';
 import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
 import type { LeaseStore } from './lease-store.js';
 import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';

@@ -2,9 +2,9 @@
 import { LockBusyError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
 import type { LeaseAnswer, StoredLease } from './lease-store.js';
-import type { LocalCalls } from './local-calls.js';
-import type { OwnerGenerator } from './owners.js';
-import type { StoreAccess } from './store-access.js';
+import type { LocalCalls } from './local-waiters.js';
+import type { OwnerGenerator } from './lease-owners.js';
+import type { StoreAccess } from './store-wrapper.js';
 import type { Grant } from './store-lease.js';
 
 /** How long the calls of one process may pass a lock to each other before other processes get a chance. */

@@ -2,7 +2,7 @@
 import { ExpiringLease } from './expiring-lease.js';
 import type { LockRequest } from '../../contracts/lock-strategy.js';
 import type { StoredLease } from './lease-store.js';
-import type { StoreAccess } from './store-access.js';
+import type { StoreAccess } from './store-wrapper.js';
 
 /** A lock that a store has given to a call. */
 export interface Grant {

@@ -1,6 +1,6 @@
 import type { LockTraits } from '../../contracts/lock-strategy.js';
 import { LeaseStrategy } from '../leases/lease-strategy.js';
-import { Quorum, type QuorumSettings } from './quorum.js';
+import { Quorum, type QuorumSettings } from './quorum-client.js';
 import { QuorumStore } from './quorum-store.js';
 
 /** A lock on a majority of independent Redis masters. */

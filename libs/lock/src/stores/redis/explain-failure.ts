@@ -6,7 +6,7 @@ import {
   isCutOff,
   isErrorReply,
   MissingRights,
-} from '../redis-server/refusals.js';
+} from '../redis-server/rejected-commands.js';
 
 /** The advice for a failure of a Redis that was reached, so that address, password and TLS are known to be right. */
 export const AWAIT_REDIS_ADVICE = 'Calls work again when Redis does.';

@@ -1,5 +1,5 @@
 import { request } from 'test/support/redis-locks';
-import { confirmLease } from '../../contracts/internal/lease-check.js';
+import { confirmLease } from '../../contracts/internal/lease-confirmation.js';
 import type { LockRoute } from './lock-route.js';
 import { RedisCall } from './redis-call.js';
 

@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from 'node:timers/promises';
-import { isConfirmation } from '../../contracts/internal/lease-check.js';
+import { isConfirmation } from '../../contracts/internal/lease-confirmation.js';
 import {
   LockBusyError,
   LockLostError,

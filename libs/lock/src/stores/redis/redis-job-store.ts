@@ -12,7 +12,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 import { LockConfigurationError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { refusedBy } from '../redis-server/refusals.js';
+import { refusedBy } from '../redis-server/rejected-commands.js';
 import type { Router } from './connection/router.js';
 import { explainFailure } from './explain-failure.js';
 import { isRedirection, unreachable } from './lock-route.js';

@@ -1,5 +1,5 @@
 /** A database connection of `sqlLock()` with its queue of work, its timeouts and its reconnects. */
-import { within } from '../leases/store-access.js';
+import { within } from '../leases/store-wrapper.js';
 import { failureIn, type SqlConnection, type SqlDriver, type SqlResult } from './drivers/driver.js';
 
 /** Sends one statement. */

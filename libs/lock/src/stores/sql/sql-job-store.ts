@@ -8,7 +8,7 @@
  */
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
-import { errorText } from '../../sql/failures.js';
+import { errorText } from '../../sql/database-errors.js';
 import { JOB_TABLE, recordOf, type JobTable } from '../../sql/job-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import { IdleTimer } from './idle-timer.js';

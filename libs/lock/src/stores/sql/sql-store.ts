@@ -26,8 +26,8 @@ import { HELD_AT_LEAST, type LockHolder, type LockState } from '../../contracts/
 import { Logger } from '../../utils/logger.js';
 import { maskSecrets } from '../../utils/secrets.js';
 import type { LeaseAnswer, LeaseClaim, StoredLease } from '../leases/lease-store.js';
-import { processOf } from '../leases/owners.js';
-import type { AdvisingStore } from '../leases/store-access.js';
+import { processOf } from '../leases/lease-owners.js';
+import type { AdvisingStore } from '../leases/store-wrapper.js';
 import { isTableError } from '../../contracts/internal/table-errors.js';
 import {
   ACCESS_DENIED,
@@ -41,7 +41,7 @@ import {
   NO_PUBLIC_KEY,
   isServerFull,
   requiresTls,
-} from '../../sql/failures.js';
+} from '../../sql/database-errors.js';
 import { LEASE_TABLE, leaseRowOf, type LeaseRow, type LeaseTable } from '../../sql/lease-table.js';
 import { lockIdentity } from '../../sql/lock-table.js';
 import { failureIn, type SqlDriver, type SqlResult } from './drivers/driver.js';

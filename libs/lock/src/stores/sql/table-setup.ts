@@ -1,7 +1,7 @@
 /** Finds or creates the lease table of `sqlLock()`, and words the advice for a table that is missing. */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { asTableError } from '../../contracts/internal/table-errors.js';
-import { errorText } from '../../sql/failures.js';
+import { errorText } from '../../sql/database-errors.js';
 import { LEASE_TABLE, type LeaseTable } from '../../sql/lease-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import type { Run } from './serial-connection.js';

@@ -1,4 +1,4 @@
-import { within } from '../strategy-contract/checks.js';
+import { within } from '../strategy-contract/assertions.js';
 import {
   globalRunner,
   type MochaSuite,

@@ -1,7 +1,14 @@
 /** The test cases of `describeDataLayer`, in groups by what a layer supports. */
 import { outsideLocks } from '../../core/context/outside-locks.js';
 import { afterCommit } from '../../core/context/after-commit.js';
-import { outcomeOf, eventually, gate, pause, promise, promiseEqual } from '../strategy-contract/checks.js';
+import {
+  outcomeOf,
+  eventually,
+  gate,
+  pause,
+  promise,
+  promiseEqual,
+} from '../strategy-contract/assertions.js';
 import { CASE_TIMEOUT_MS, type TransactionBench } from './transaction-bench.js';
 
 /**

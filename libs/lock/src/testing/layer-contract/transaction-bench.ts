@@ -3,8 +3,8 @@ import { randomUUID } from 'node:crypto';
 import { currentLease } from '../../core/call/lease.js';
 import type { LockRunOptions, LockService } from '../../core/service/lock.service.js';
 import { outsideLocks } from '../../core/context/outside-locks.js';
-import { rowsOf } from '../../sql/rows.js';
-import { outcomeOf, eventually } from '../strategy-contract/checks.js';
+import { rowsOf } from '../../sql/response-rows.js';
+import { outcomeOf, eventually } from '../strategy-contract/assertions.js';
 
 /** Milliseconds after which a case counts as hanging. */
 export const CASE_TIMEOUT_MS = 60_000;

@@ -1,6 +1,6 @@
 /** The type of a test case of the contract suite, and the filters that say to which strategies a case applies. */
 import type { LockTraits } from '../../contracts/lock-strategy.js';
-import type { Arena } from './arena.js';
+import type { Arena } from './test-arena.js';
 
 /** One promise of the contract: `run` throws when the strategy breaks it. */
 export interface ContractCase {

@@ -1,5 +1,5 @@
 import { memoryLock } from '../../stores/memory/index.js';
-import { Arena } from './arena.js';
+import { Arena } from './test-arena.js';
 import { withHoldAtLeast } from './contract-case.js';
 import { describeLockStrategy } from './describe-lock-strategy.js';
 import type { StrategyUnderTest } from './strategy-under-test.js';

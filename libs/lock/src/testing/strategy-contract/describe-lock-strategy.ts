@@ -9,10 +9,10 @@
  *                      ├─ in this process, if the strategy's scope is one process
  *                      └─ in the author's worker file, if processes share the lock: cases kill and pause it
  */
-import { checkKnownOptions, type OptionNames } from '../../contracts/options/known-options.js';
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/unknown-option-check.js';
 import { applicationCases } from './application.cases.js';
-import { Arena } from './arena.js';
-import { SCALE } from './checks.js';
+import { Arena } from './test-arena.js';
+import { SCALE } from './assertions.js';
 import type { ContractCase } from './contract-case.js';
 import { exclusionCases } from './exclusion.cases.js';
 import { leaseCases } from './lease.cases.js';

@@ -2,10 +2,10 @@ import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import type { LockTraits } from '../../contracts/lock-strategy.js';
-import type { Arena } from './arena.js';
+import type { Arena } from './test-arena.js';
 import type { CountPlan } from './contender.js';
 import { numberIn } from './contender-host.js';
-import { promise, promiseEqual, SCALE } from './checks.js';
+import { promise, promiseEqual, SCALE } from './assertions.js';
 import { type ContractCase, everyStrategy } from './contract-case.js';
 
 const TASKS = 2;

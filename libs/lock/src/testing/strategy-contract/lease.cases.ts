@@ -1,6 +1,6 @@
-import { type Arena, checkHolds, queueUp, serveAll } from './arena.js';
+import { type Arena, checkHolds, queueUp, serveAll } from './test-arena.js';
 import type { Contender, ContenderError, HeldLock } from './contender.js';
-import { eventually, promise, promiseEqual, SCALE } from './checks.js';
+import { eventually, promise, promiseEqual, SCALE } from './assertions.js';
 import { type ContractCase, everyStrategy, sharedStrategies, withHoldAtLeast } from './contract-case.js';
 
 const WAITERS = 8;

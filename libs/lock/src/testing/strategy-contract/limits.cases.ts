@@ -1,6 +1,6 @@
-import type { Arena } from './arena.js';
+import type { Arena } from './test-arena.js';
 import type { Attempt, AttemptOptions, Contender, HeldLock } from './contender.js';
-import { eventually, promise, promiseEqual } from './checks.js';
+import { eventually, promise, promiseEqual } from './assertions.js';
 import { type ContractCase, limitedStrategies, withHoldAtLeast } from './contract-case.js';
 
 const CALLERS = 24;

@@ -3,7 +3,7 @@ import { type ChildProcess, fork, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { Contender, ContenderError, type ContenderChannel } from './contender.js';
 import type { ContenderMessage, ContenderRequest } from './contender-host.js';
-import { within } from './checks.js';
+import { within } from './assertions.js';
 import type { WorkerFile } from './strategy-under-test.js';
 
 /** How long a worker may take to start, in milliseconds: a slow machine compiles TypeScript here. */

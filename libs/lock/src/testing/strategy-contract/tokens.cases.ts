@@ -1,7 +1,7 @@
 import type { Lease } from '../../core/call/lease.js';
 import type { LockAcquireOptions, LockService } from '../../core/service/lock.service.js';
-import type { Arena } from './arena.js';
-import { outcomeOf, eventually, promise, promiseEqual } from './checks.js';
+import type { Arena } from './test-arena.js';
+import { outcomeOf, eventually, promise, promiseEqual } from './assertions.js';
 import { type ContractCase, everyStrategy } from './contract-case.js';
 
 /** Milliseconds. No case waits for its end. */

@@ -1,6 +1,6 @@
-import { type Arena, checkHolds, queueUp, serveAll } from './arena.js';
+import { type Arena, checkHolds, queueUp, serveAll } from './test-arena.js';
 import type { Attempt, Contender, ContenderError } from './contender.js';
-import { eventually, inTime, promise, promiseEqual } from './checks.js';
+import { eventually, inTime, promise, promiseEqual } from './assertions.js';
 import { type ContractCase, everyStrategy, orderedStrategies, unorderedStrategies } from './contract-case.js';
 import { ProcessContender } from './process-contender.js';
 

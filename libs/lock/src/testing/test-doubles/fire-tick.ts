@@ -1,12 +1,12 @@
 /** `fireTick()` lets a test run a scheduled method on several applications, without waiting for the clock. */
 import { randomInt } from 'node:crypto';
 import type { INestApplicationContext } from '@nestjs/common';
-import { checkKnownOptions } from '../../contracts/options/known-options.js';
+import { checkKnownOptions } from '../../contracts/options/unknown-option-check.js';
 import { readOptionalDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { hasTimeout, isScheduled } from '../../nest/schedules/cron/nest-schedule.js';
-import { filterOf } from '../../nest/schedules/scheduled-jobs.js';
-import type { TestTick } from '../../nest/schedules/ticks/tick-job.js';
+import { hasTimeout, isScheduled } from '../../nest/schedules/cron/nest-schedule-adapter.js';
+import { filterOf } from '../../nest/schedules/once-per-tick-filter.js';
+import type { TestTick } from '../../nest/schedules/ticks/tick-job-runner.js';
 
 /**
  * The options of {@link fireTick}.

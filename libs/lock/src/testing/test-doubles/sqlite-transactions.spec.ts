@@ -15,7 +15,7 @@ import {
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { LockTestingModule, replaceLocks, TestLocks } from 'nestjs-distributed-lock/testing';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { gate } from '../strategy-contract/checks';
+import { gate } from '../strategy-contract/assertions';
 
 @Entity()
 class Note {

@@ -15,7 +15,7 @@ import {
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
 import { type OpenLevel, SingleConnection } from './single-connection.js';
-import { TransactionOfTest } from './transaction-of-test.js';
+import { TransactionOfTest } from './test-wrapping-transaction.js';
 
 /** The part of TypeORM's `DataSource` that is used here. That package may not be installed. */
 interface SqliteSource {

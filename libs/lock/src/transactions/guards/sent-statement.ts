@@ -3,9 +3,9 @@
  * `SELECT create_order()`, the database is queried for its functions.
  */
 import type { Statement } from '../../contracts/data-layer.js';
-import { queryFunctionsIfAllowed, mayCall } from '../../sql/functions.js';
-import { namesIn, type SqlFamily } from '../../sql/statements.js';
-import { runAsInternal } from '../state/statement-context.js';
+import { queryFunctionsIfAllowed, mayCall } from '../../sql/stored-function-lookup.js';
+import { namesIn, type SqlFamily } from '../../sql/sql-text-analysis.js';
+import { runAsInternal } from '../state/internal-statement-context.js';
 import type { Transaction } from '../state/transaction.js';
 import { effectOf } from '../../sql/statement-effects.js';
 

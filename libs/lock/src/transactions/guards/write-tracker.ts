@@ -3,8 +3,8 @@
  * first write. Each write is kept as a result of `writeOf`, and counts unless it is undone for certain.
  */
 import { processGlobal } from '../../utils/process-global.js';
-import { statementsOf } from '../../sql/statements.js';
-import { isRejectedByServer } from '../state/failures.js';
+import { statementsOf } from '../../sql/sql-text-analysis.js';
+import { isRejectedByServer } from '../state/statement-failures.js';
 import type { Transaction } from '../state/transaction.js';
 import { CERTAIN_WRITE, type SentStatement } from './sent-statement.js';
 

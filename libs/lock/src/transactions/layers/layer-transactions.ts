@@ -1,6 +1,6 @@
 /** The option `transactions` of `LockModule` for data layers: the public factory, and the class that picks the layer of each call. */
 import type { DataLayer } from '../../contracts/data-layer.js';
-import { checkKnownOptions } from '../../contracts/options/known-options.js';
+import { checkKnownOptions } from '../../contracts/options/unknown-option-check.js';
 import { checkDuration } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { StrategyContext } from '../../contracts/lock-strategy.js';
@@ -9,9 +9,9 @@ import {
   type LockTransactionsFactory,
   type TransactionRequest,
 } from '../../contracts/lock-transactions.js';
-import { parseSettings, type Settings } from '../../contracts/options/settings.js';
+import { parseSettings, type Settings } from '../../contracts/options/text-settings.js';
 import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/option-warnings.js';
-import type { DatabaseUser } from '../../sql/databases.js';
+import type { DatabaseUser } from '../../sql/database-detection.js';
 import { FencedLayer } from './fenced-layer.js';
 import { DEFAULT_WAIT_TIME_MS } from './layer-link.js';
 import { sourceOf } from './layer-observer.js';

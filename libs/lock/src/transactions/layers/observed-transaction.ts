@@ -1,8 +1,8 @@
 /** One transaction of a client without a data layer. The library only follows its statements, and passes them to the guards. */
 import { isPromise } from 'node:util/types';
-import { rowsOf } from '../../sql/rows.js';
-import type { SqlFamily } from '../../sql/statements.js';
-import { rollbackExtentOf } from '../state/failures.js';
+import { rowsOf } from '../../sql/response-rows.js';
+import type { SqlFamily } from '../../sql/sql-text-analysis.js';
+import { rollbackExtentOf } from '../state/statement-failures.js';
 import {
   commitGuarded,
   sendGuarded,
@@ -16,8 +16,8 @@ import {
   oldSnapshotError,
   refusalOfOldRead,
   takesSnapshot,
-} from '../guards/isolation.js';
-import { internalFrame, runAsInternal } from '../state/statement-context.js';
+} from '../guards/isolation-levels.js';
+import { internalFrame, runAsInternal } from '../state/internal-statement-context.js';
 import { endOf, textOf } from '../query-gate.js';
 import { RawLevels } from '../state/raw-savepoints.js';
 import type { Transaction } from '../state/transaction.js';

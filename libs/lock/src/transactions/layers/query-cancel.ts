@@ -12,7 +12,7 @@
 import { setTimeout as pause } from 'node:timers/promises';
 import { withTimeout } from '../../utils/with-timeout.js';
 import type { DataLayer } from '../../contracts/data-layer.js';
-import { rowsOf } from '../../sql/rows.js';
+import { rowsOf } from '../../sql/response-rows.js';
 import type { SqlDatabase } from '../../sql/sql-database.js';
 import { LAST_QUERY_LIMIT_MS, type Transaction } from '../state/transaction.js';
 

@@ -4,7 +4,7 @@
  * therefore begins a second savepoint before such a statement, and releases it when the nested transaction ends.
  */
 import { localSettingsOf, MODES } from '../../sql/postgres/local-settings.js';
-import type { Level } from '../state/level.js';
+import type { Level } from '../state/transaction-level.js';
 
 type Send = (sql: string) => Promise<unknown>;
 

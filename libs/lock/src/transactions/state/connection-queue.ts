@@ -5,9 +5,9 @@
  * then `noteQuery`.
  */
 import type { Statement } from '../../contracts/data-layer.js';
-import { isSavepointStatement, locksRows, type SqlFamily } from '../../sql/statements.js';
+import { isSavepointStatement, locksRows, type SqlFamily } from '../../sql/sql-text-analysis.js';
 import { holderAround, nodesOf, type Frame, type TreeNode, type Wait } from '../../core/call-tree/frames.js';
-import { Level } from './level.js';
+import { Level } from './transaction-level.js';
 import {
   POLL_INTERVAL_MS,
   MANUAL_INTERLEAVE_DELAY_MS,

@@ -3,7 +3,7 @@
  * this work: see `Transaction.settle`.
  */
 import type { CallNode } from '../../core/call-tree/frames.js';
-import type { Level } from './level.js';
+import type { Level } from './transaction-level.js';
 
 /** A nested call, or an operation of several queries, such as TypeORM's `save()`. */
 export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;

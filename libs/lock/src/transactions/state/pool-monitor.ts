@@ -1,7 +1,7 @@
 /** Notices when locks use up a connection pool, so that the application gets a warning or advice instead of hanging in silence. */
 import { clearInterval, setInterval, setTimeout } from 'node:timers';
 import { Logger } from '../../utils/logger.js';
-import { startInEmptyContext } from '../../utils/empty-context.js';
+import { startInEmptyContext } from '../../utils/empty-async-context.js';
 
 /** A transactional call, while it has a connection of its own. */
 export interface ConnectedCall {

@@ -5,7 +5,12 @@
  * `RawSavepoints` lets a call go on after a query has failed in such a savepoint. `RawLevels` tells `afterCommit()` that the savepoint
  * around it was rolled back.
  */
-import { isOneQuery, isSavepointStatement, statementsOf, type SqlFamily } from '../../sql/statements.js';
+import {
+  isOneQuery,
+  isSavepointStatement,
+  statementsOf,
+  type SqlFamily,
+} from '../../sql/sql-text-analysis.js';
 
 const MAY_NAME_SAVEPOINT = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
 

@@ -1,10 +1,10 @@
 /** Sends the statements that begin, release and roll back the savepoints of a transaction. */
 import { Logger } from '../../utils/logger.js';
 import { currentFrame, holderAround } from '../../core/call-tree/frames.js';
-import { queryFunctions, mayCall } from '../../sql/functions.js';
+import { queryFunctions, mayCall } from '../../sql/stored-function-lookup.js';
 import type { ConnectionQueue } from './connection-queue.js';
-import { Level, type SavepointMaker } from './level.js';
-import type { Link } from './link.js';
+import { Level, type SavepointMaker } from './transaction-level.js';
+import type { Link } from './transaction-link.js';
 import { SAVEPOINT_INTERLEAVE_DELAY_MS } from './interleave-delays.js';
 import { savepointBySql } from './savepoint.js';
 import type { Wording } from './transaction-source.js';

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Logger } from '../../utils/logger.js';
 import { missingMembersText } from '../../utils/private-members.js';
-import type { SqlFamily } from '../../sql/statements.js';
+import type { SqlFamily } from '../../sql/sql-text-analysis.js';
 import { queryTenantCatalog, TenantCatalog } from '../../sql/tenant-catalog.js';
 import { PoolMonitor } from './pool-monitor.js';
 

@@ -1,5 +1,5 @@
-import { gate } from '../../testing/strategy-contract/checks.js';
-import type { Level } from './level.js';
+import { gate } from '../../testing/strategy-contract/assertions.js';
+import type { Level } from './transaction-level.js';
 import { Transaction } from './transaction.js';
 
 describe('a transaction', () => {

@@ -2,17 +2,17 @@
  * This folder has the rules for work inside a database transaction with locks. The rules are the same for every ORM and database.
  *
  * - A `Transaction` waits for the work that has begun in it (`pending-work.ts`), and decides what becomes of later work (this file).
- * - A **level** is a transaction or one of its savepoints (`level.ts`). The newest level has the connection (`connection-queue.ts`).
+ * - A **level** is a transaction or one of its savepoints (`transaction-level.ts`). The newest level has the connection (`connection-queue.ts`).
  * - A **savepoint** is begun by the library's SQL, or by the client's own nested transaction (`savepoint.ts`, `savepoint-stack.ts`). A
  *   **manual** savepoint is one that the application begins without a callback, as with `runner.startTransaction()`.
  * - A **handle** is the client's object for a level: a `tx` or a manager.
  * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). The **source** is the data source or
  *   transaction host that the transaction was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
- * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`ending.ts`, `failures.ts`).
- * - A **fence** is a lock's token in the lock table. It makes the database reject a holder that has lost its lock (`fences.ts`).
+ * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`transaction-ending.ts`, `failures.ts`).
+ * - A **fence** is a lock's token in the lock table. It makes the database reject a holder that has lost its lock (`fence-writer.ts`).
  * - **Late work** is a query or call that arrives after its level has ended, usually because an `await` is missing.
- * - `transaction-coordinator.ts` and `transactions-of-call.ts` begin and end transactions for the calls of `core/`.
+ * - `transaction-coordinator.ts` and `call-transactions.ts` begin and end transactions for the calls of `core/`.
  *
  * In this file, first follow a query: `query`, `dispatch`. Then follow a savepoint: `begin`, `release`, `undo`. Then follow the commit:
  * `settle`, `seal`, `end`.
@@ -26,7 +26,7 @@ import {
   LockNotOwnedError,
 } from '../../contracts/lock-error.js';
 import type { Statement } from '../../contracts/data-layer.js';
-import { mayCall, mayCallAny } from '../../sql/functions.js';
+import { mayCall, mayCallAny } from '../../sql/stored-function-lookup.js';
 import { ConnectionQueue, isQuery, Slot, type ConnectionRequest } from './connection-queue.js';
 import {
   currentFrame,
@@ -43,10 +43,10 @@ import { isHoldingCall, type HoldingCall } from '../../core/call/holding-call.js
 import type { Hold } from '../../core/call-tree/hold.js';
 import type { Outcome, ScopeFrame, TransactionScope } from '../../core/call-tree/transaction-scope.js';
 import { effectOf, onlyReads } from '../../sql/statement-effects.js';
-import { Ending } from './ending.js';
-import { rolledBack } from './failures.js';
-import type { Level, SavepointMaker } from './level.js';
-import type { Link } from './link.js';
+import { Ending } from './transaction-ending.js';
+import { rolledBack } from './statement-failures.js';
+import type { Level, SavepointMaker } from './transaction-level.js';
+import type { Link } from './transaction-link.js';
 import { PendingWork } from './pending-work.js';
 import { SavepointStack, UNAWAITED_ADVICE } from './savepoint-stack.js';
 import { PLAIN_WORDING, type TransactionSource, type Wording } from './transaction-source.js';

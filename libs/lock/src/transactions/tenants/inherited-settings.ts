@@ -14,7 +14,7 @@
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { SETTINGS } from '../../sql/connection-settings.js';
 import type { TenantCatalog } from '../../sql/tenant-catalog.js';
-import type { Level } from '../state/level.js';
+import type { Level } from '../state/transaction-level.js';
 import {
   settingsChainOf,
   lastHookEntry,

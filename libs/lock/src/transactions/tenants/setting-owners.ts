@@ -7,7 +7,7 @@
  * Without the lock these are two connections, so that query must get the tenant of `outer`.
  */
 import { currentFrame, runInside, type TreeNode } from '../../core/call-tree/frames.js';
-import type { Level } from '../state/level.js';
+import type { Level } from '../state/transaction-level.js';
 import { settingsChainOf } from './setting-values.js';
 
 interface Owner extends TreeNode {

@@ -7,10 +7,10 @@
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { setsConstants, type ChangedNames, type Query } from '../../sql/connection-settings.js';
-import { functionsCalledBy } from '../../sql/statements.js';
+import { functionsCalledBy } from '../../sql/sql-text-analysis.js';
 import type { TenantCatalog, SettingUse } from '../../sql/tenant-catalog.js';
 import { effectOf } from '../../sql/statement-effects.js';
-import type { Level } from '../state/level.js';
+import type { Level } from '../state/transaction-level.js';
 import type { TransactionSource } from '../state/transaction-source.js';
 import type { Transaction } from '../state/transaction.js';
 import { isOn } from './inherited-settings.js';

@@ -23,7 +23,7 @@ import {
   type LockTestingOptions,
 } from 'nestjs-distributed-lock/testing';
 import { eventually } from 'test/support/eventually';
-import { withWaitSignal } from '../../context/wait-signal.js';
+import { withWaitSignal } from '../../context/request-abort-signal.js';
 import { LockRuntime } from '../../runtime/lock-runtime.js';
 
 type Work = (items: string[], id: unknown) => unknown;
@@ -348,8 +348,8 @@ describe('a method with batch', () => {
 
     it('nor in that of the request that loaded the library', async () => {
       const seen = await user.run('loader', async () => {
-        let loaded!: typeof import('../../../utils/empty-context.js');
-        jest.isolateModules(() => void (loaded = jest.requireActual('../../../utils/empty-context')));
+        let loaded!: typeof import('../../../utils/empty-async-context.js');
+        jest.isolateModules(() => void (loaded = jest.requireActual('../../../utils/empty-async-context')));
         return new Promise((resolve) => loaded.startInEmptyContext(() => resolve(user.getStore())));
       });
       expect(seen).toBeUndefined();

@@ -6,13 +6,13 @@ import { logFailure } from '../../../utils/log-failure.js';
 import { Logger } from '../../../utils/logger.js';
 import { markHandled, holdInstrumented } from '../../execution/instrumentation-calls.js';
 import type { BatchPart, CallSpec } from '../../call/call-spec.js';
-import { waitSignalOf } from '../../context/wait-signal.js';
+import { waitSignalOf } from '../../context/request-abort-signal.js';
 import type { LockExecutor } from '../../execution/lock-executor.js';
 import type { LockedCall } from '../../execution/locked-call.js';
 import { hasLossListener } from '../../diagnostics/lock-reporter.js';
 import { BatchQueue, kindOf, runsOf, type StoreRequest } from './batch-queue.js';
 import { BatchedCall, SharedRun } from './batched-call.js';
-import { startInEmptyContext } from '../../../utils/empty-context.js';
+import { startInEmptyContext } from '../../../utils/empty-async-context.js';
 
 /** The dependencies of {@link Batches}. */
 export interface BatchParts {

@@ -1,4 +1,4 @@
-import { FreeHeap } from '../../execution/free-heap.js';
+import { FreeHeap } from '../../execution/heap-monitor.js';
 import { Backlog } from './backlog.js';
 
 describe('an event in a full heap', () => {

@@ -18,7 +18,7 @@
  */
 import type { LockOptions } from '../../../contracts/options/lock-options.js';
 import { storedKey } from '../../../contracts/keys/stored-key.js';
-import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/free-heap.js';
+import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/heap-monitor.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
 /** The size of the reserve for brokers' handlers, in events per MB of the heap limit. A waiting event takes about 12 KB. */

@@ -8,7 +8,7 @@
 import { LockError } from '../../../contracts/lock-error.js';
 import { printable } from '../../../contracts/keys/lock-key.js';
 import { Logger } from '../../../utils/logger.js';
-import { loggedErrors } from './drop-log.js';
+import { loggedErrors } from './dropped-event-log.js';
 import type { EventSource } from '../../call/call-spec.js';
 
 /** The metadata keys of `@nestjs/microservices`, and its values for `PatternHandler.EVENT` and `Transport.KAFKA`. */

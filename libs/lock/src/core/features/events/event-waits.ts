@@ -11,7 +11,7 @@
  * - Inside another lock or a transaction, a handler is an ordinary call, because the outer lock or transaction would be blocked for as long
  *   as the handler waits.
  * - A method that has begun is never run again.
- * - `backlog.ts` keeps the waiting events within the heap, `Shutdown` ends their waits, and `drop-log.ts` logs the dropped events.
+ * - `backlog.ts` keeps the waiting events within the heap, `Shutdown` ends their waits, and `dropped-event-log.ts` logs the dropped events.
  */
 import { markNonRetryable, isNonRetryable } from '../../../contracts/internal/non-retryable-errors.js';
 import { resolveLockOptions, type LockOptions } from '../../../contracts/options/lock-options.js';
@@ -30,7 +30,7 @@ import { Logger } from '../../../utils/logger.js';
 import type { LockStrategyProvider } from '../../execution/lock-strategy.provider.js';
 import type { KeyRequest, EventWait, CallSpec } from '../../call/call-spec.js';
 import { Backlog, type Admission } from './backlog.js';
-import { DropLog } from './drop-log.js';
+import { DropLog } from './dropped-event-log.js';
 import { EventQueues } from './event-queues.js';
 
 export const EVENT_WAIT_MS = 600_000;

@@ -1,5 +1,5 @@
 import type { JobStore } from '../../../contracts/internal/job-store.js';
-import { afterEvent, type JobEventPayload } from './job-events.js';
+import { afterEvent, type JobEventPayload } from './job-record-reducer.js';
 import { changeJobs } from './job-records.js';
 import { isMissed, recordOf } from './job-status.js';
 import { RecordWriter } from './record-writer.js';

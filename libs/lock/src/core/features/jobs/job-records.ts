@@ -4,7 +4,7 @@
 import { hash } from 'node:crypto';
 import type { ForgetJobOptions, JobListOptions, JobRecord } from '../../../contracts/job-record.js';
 import { jobStoreOf, type JobStore, type StoredText } from '../../../contracts/internal/job-store.js';
-import { checkKnownOptions } from '../../../contracts/options/known-options.js';
+import { checkKnownOptions } from '../../../contracts/options/unknown-option-check.js';
 import { LockConfigurationError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { LockStrategyProvider } from '../../execution/lock-strategy.provider.js';
 import { lifeLeft, recordOf } from './job-status.js';

@@ -2,7 +2,7 @@ import type { JobStore } from '../../../contracts/internal/job-store.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { Logger } from '../../../utils/logger.js';
 import { maskSecrets } from '../../../utils/secrets.js';
-import { afterEvent, type JobEvent } from './job-events.js';
+import { afterEvent, type JobEvent } from './job-record-reducer.js';
 import { changeJobs, type KeyRecords } from './job-records.js';
 
 /** The pause before a failed write is retried. It doubles with each failure, up to the maximum. */

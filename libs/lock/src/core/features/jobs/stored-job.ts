@@ -1,5 +1,5 @@
 /**
- * The record of a job with `oncePerTick`, as the store has it. This file, `job-events.ts` and `job-status.ts` have only pure functions.
+ * The record of a job with `oncePerTick`, as the store has it. This file, `job-record-reducer.ts` and `job-status.ts` have only pure functions.
  *
  *     nest/schedules/job-recorder.ts   makes the events of one job in one process
  *       record-writer.ts               sends them in the background, until the store has them

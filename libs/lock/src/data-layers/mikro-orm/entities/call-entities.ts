@@ -8,13 +8,13 @@ import { holderAround, currentFrame, type CallNode } from '../../../core/call-tr
 import { Latch } from '../../../utils/promises.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import { isManaged, managerOf, setManager } from '../private-members.js';
-import { CheckedRows } from './checked-versions.js';
+import { CheckedRows } from './optimistic-lock-versions.js';
 import { dataOf, differences, isNew, keysOf, setStored, storedValuesOf } from './entity-state.js';
-import { HandOver, type WhenFree } from './hand-over.js';
-import { forgetRestored, guardIncomplete } from './refresh/outdated.js';
-import { OwnCollections } from './refresh/own-collections.js';
-import { EntityRefresh } from './refresh/refresh.js';
-import { SavedEntity, SavedProperty } from './saved-entity.js';
+import { HandOver, type WhenFree } from './entity-hand-over.js';
+import { forgetRestored, guardIncomplete } from './refresh/outdated-value-guard.js';
+import { OwnCollections } from './refresh/per-call-collections.js';
+import { EntityRefresh } from './refresh/entity-refresh.js';
+import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 
 /** What a call needs of the calls around it. */
 export interface CallSurroundings {

@@ -3,12 +3,12 @@
  * as in `em.transactional()`, and three rules make that safe:
  *
  * 1. **After the fence, they get what other writers have stored** (`refresh/`).
- * 2. **After a rollback, they lose the call's changes** (`saved-entity.ts`), or the next flush would store those without a lock. They
- *    keep what other tasks have changed meanwhile (`accessors.ts`, and {@link SharedEntities.settle}).
- * 3. **One call at a time uses them.** Other calls and flushes wait (`waiting.ts`), or they would store its changes.
+ * 2. **After a rollback, they lose the call's changes** (`entity-snapshot.ts`), or the next flush would store those without a lock. They
+ *    keep what other tasks have changed meanwhile (`property-use-tracker.ts`, and {@link SharedEntities.settle}).
+ * 3. **One call at a time uses them.** Other calls and flushes wait (`wait-for-entities.ts`), or they would store its changes.
  *
  * Where sharing would do harm, a call is **alone**: it begins with an empty identity map, and may not change its caller's objects.
- * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`hand-over.ts`).
+ * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`entity-hand-over.ts`).
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
@@ -19,10 +19,10 @@ import {
   type FlushEventArgs,
 } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import type { JoinedFailures } from '../../../transactions/guards/joined-failures.js';
+import type { JoinedFailures } from '../../../transactions/guards/joined-query-failures.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import { metaOf, nameOf, slotOf } from '../private-members.js';
-import { reportUses } from './accessors.js';
+import { reportUses } from './property-use-tracker.js';
 import { CallEntities, type CallSurroundings } from './call-entities.js';
 import {
   changesOf,
@@ -35,10 +35,10 @@ import {
   propertyOf,
   targetsOf,
 } from './entity-state.js';
-import { trackWaitingFlush } from './flushes.js';
-import { checkReplaced } from './refresh/outdated.js';
-import { SavedEntity, SavedProperty } from './saved-entity.js';
-import { waitForCall, waitForFlushes } from './waiting.js';
+import { trackWaitingFlush } from './flush-tracker.js';
+import { checkReplaced } from './refresh/outdated-value-guard.js';
+import { SavedEntity, SavedProperty } from './entity-snapshot.js';
+import { waitForCall, waitForFlushes } from './wait-for-entities.js';
 
 /** Why a call is alone, and what its user can do. */
 const ALONE = {

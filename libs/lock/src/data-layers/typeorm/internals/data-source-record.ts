@@ -4,11 +4,11 @@
  */
 import { processGlobal } from '../../../utils/process-global.js';
 import { runAt } from '../../../core/call-tree/frames.js';
-import type { SqlFamily } from '../../../sql/statements.js';
+import type { SqlFamily } from '../../../sql/sql-text-analysis.js';
 import { TransactionSource, type Wording } from '../../../transactions/state/transaction-source.js';
-import type { Level } from '../../../transactions/state/level.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
-import { nextRequestOf, poolQueueOf, poolSizeOf, runsQuery, waitsForPool } from './pools.js';
+import { nextRequestOf, poolQueueOf, poolSizeOf, runsQuery, waitsForPool } from './pool-inspection.js';
 import { familyOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library, such as `typeorm-transactional`, keeps the `EntityManager` of its current transaction. */

@@ -6,7 +6,7 @@
  * | --------------------------------------------------------------- | --------------------------------------------------------- |
  * | `@instanceof` of data sources and managers                      | find them among the providers                             |
  * | the classes of managers, query runners and query builders       | patch them (`patches.ts`), and extend the query runner    |
- * | the global `typeormMetadataArgsStorage`, and the path of `index.js` | find TypeORM without loading it (`loaded-typeorm.ts`) |
+ * | the global `typeormMetadataArgsStorage`, and the path of `index.js` | find TypeORM without loading it (`typeorm-finder.ts`) |
  * | the `dataSource` or `connection` of a driver                    | find the data source behind a proxy                       |
  * | `transactionDepth` of a query runner                            | keep TypeORM's names and depths of savepoints             |
  * | `master`, `slaves`, `pool`, `mysql`, `createConnectionOptions` of drivers | open one connection beside the pool, and listen to pools |
@@ -16,14 +16,14 @@
  * | the read-only `queryRunner` of a manager                        | give one `save()` a joined runner, on a copy of the manager |
  * | that `transaction()` calls `startTransaction()` at once | tell its transaction from a manual transaction |
  * | `databaseConnection` of a query runner                          | tell that it is connected, watch that connection, and end it |
- * | `addCommand` of a connection of `mysql2`                        | see statements that are sent past TypeORM (`drivers/mysql2-statements.ts`) |
+ * | `addCommand` of a connection of `mysql2`                        | see statements that are sent past TypeORM (`drivers/mysql2-statement-listener.ts`) |
  * | the `queryRunner` of repositories and query builders | find those that the manager of a savepoint returns |
  * | `_pendingQueue` and `_connectionQueue` of pools, `poolCluster._nodes` | keep a call's place in the pool's queue (`pool/queue-position.ts`) |
- * | `options.max`, `config.connectionLimit` and `_freeConnections` of pools | read the pool's size and use (`pools.ts`) |
- * | `readyForQuery` and `_command` of a pool's connections | tell a slow pool from a stuck one (`pools.ts`) |
+ * | `options.max`, `config.connectionLimit` and `_freeConnections` of pools | read the pool's size and use (`pool-inspection.ts`) |
+ * | `readyForQuery` and `_command` of a pool's connections | tell a slow pool from a stuck one (`pool-inspection.ts`) |
  * | `databaseConnectionPromise` and `mode` of a query runner | tell that it waits for the primary's pool |
  * | `releasePostgresConnection` of a query runner | free the pool of a connection whose wrapped `release()` has thrown |
- * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`session/call-runner.ts`) |
+ * | the texts with which a query runner begins and ends a transaction | replace them with the lock's (`session/call-query-runner.ts`) |
  * | the `queryRunner` of a broadcaster | find the runner behind a proxy |
  * | the `broadcast…Event` methods of a broadcaster | tell that an entity hook runs, and see what `save()` is about to write |
  * | `obtainQueryRunner` of a SELECT builder | let it lock rows in a call's transaction |
@@ -34,7 +34,7 @@ import type { EventEmitter } from 'node:events';
 import type { Readable } from 'node:stream';
 import { types } from 'node:util';
 import { hasMethods, missingMembers } from '../../../utils/private-members.js';
-import type { SqlFamily } from '../../../sql/statements.js';
+import type { SqlFamily } from '../../../sql/sql-text-analysis.js';
 
 /** The members of TypeORM's `DataSource` that the library uses. */
 export interface Source {

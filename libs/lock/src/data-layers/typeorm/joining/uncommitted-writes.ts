@@ -1,5 +1,5 @@
 import { changesMoreThanSettings, changesSettings } from '../../../sql/connection-settings.js';
-import { mayCall, mayCallAny } from '../../../sql/functions.js';
+import { mayCall, mayCallAny } from '../../../sql/stored-function-lookup.js';
 import {
   functionsCalledBy,
   isRead,
@@ -8,11 +8,11 @@ import {
   namesIn,
   tableWrittenBy,
   type SqlFamily,
-} from '../../../sql/statements.js';
+} from '../../../sql/sql-text-analysis.js';
 
 /**
  * Records which tables locked calls have written in an application's transaction, and under which keys. A query on another connection can't
- * see those writes until the commit, so `unjoined-queries.ts` uses this record to decide whether the query must join.
+ * see those writes until the commit, so `query-join-router.ts` uses this record to decide whether the query must join.
  */
 export class LockedWrites {
   /**

@@ -2,7 +2,7 @@ import type { DataSource } from 'typeorm';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
 import { LockTransactions, type TransactionRequest } from '../../../contracts/lock-transactions.js';
-import { joinFenced } from '../../../transactions/fences.js';
+import { joinFenced } from '../../../transactions/fence-writer.js';
 import { levelAround } from '../../../transactions/state/transaction.js';
 import { findDataSource } from '../session/lock-database.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';

@@ -2,7 +2,7 @@ import { LockError } from '../../../contracts/lock-error.js';
 import type { LockNotices, Notice, PostedNotice } from '../../../contracts/trouble-notices.js';
 import { NoticeTable } from '../../../sql/notice-table.js';
 import { NoticeTimer } from '../../../sql/notice-timer.js';
-import { inOrder } from '../../../sql/script.js';
+import { inOrder } from '../../../sql/statement-script.js';
 import type { PurgedDatabase } from '../../../sql/table-purge.js';
 import type { LockDatabase } from '../session/lock-database.js';
 

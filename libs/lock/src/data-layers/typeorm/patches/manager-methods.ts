@@ -4,14 +4,14 @@
  */
 import { currentFrame, holderAround, runInside } from '../../../core/call-tree/frames.js';
 import { hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
-import { hasCode } from '../../../sql/failures.js';
+import { hasCode } from '../../../sql/database-errors.js';
 import { DEADLOCK } from '../../../sql/mysql-family/mysql-family.js';
 import { handleRegistry, levelOf, type HandleTarget } from '../../../transactions/handle-registry.js';
-import type { Level } from '../../../transactions/state/level.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import { levelAround, Transaction } from '../../../transactions/state/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../internals/data-source-record.js';
 import { sourceOf, type Manager, type ManagerMethod, type Runner } from '../internals/private-members.js';
-import { sourceInUse } from '../internals/proxies.js';
+import { sourceInUse } from '../internals/proxy-unwrapping.js';
 import { applicationLinkOf } from '../joining/application-link.js';
 import { rejectIndependentWrites } from '../joining/independent-transactions.js';
 import { managerContextsOf } from '../runners/manager-contexts.js';

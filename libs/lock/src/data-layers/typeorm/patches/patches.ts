@@ -25,16 +25,16 @@
  * - A connection that a lock uses gets TCP keep-alive and listeners. If a `mysql2` connection has a paused stream, a statement of the lock
  *   resumes that stream, and replaces the connection's `pause` for that time (`drivers/`).
  * - With `typeormLock()` or `typeormTransactions()`, a `mysql2` connection gets its own `addCommand` once the application has begun a
- *   transaction on it, also inside a locked call. That wrapper only listens (`drivers/mysql2-statements.ts`).
- * - Each new connection of a `pg` pool gets a listener for errors, once a lock has used the pool (`pool/checkouts.ts`).
+ *   transaction on it, also inside a locked call. That wrapper only listens (`drivers/mysql2-statement-listener.ts`).
+ * - Each new connection of a `pg` pool gets a listener for errors, once a lock has used the pool (`pool/connection-checkouts.ts`).
  * - The runner of a transactional call gets its own `query` and `broadcaster` until the call's end. If the application has hooks around
- *   queries, the runner's connection gets its own `query` during the begin and the end (`session/call-runner.ts`).
+ *   queries, the runner's connection gets its own `query` during the begin and the end (`session/call-query-runner.ts`).
  * - `data` of a call's runner gets a getter at the first `save(entity, { data })` that subscribers see (`runners/runner-data.ts`).
  * - If the application wraps `startTransaction()`, a new runner runs that wrapper for each transaction inside a call. Meanwhile that runner
- *   has its own `connect`, and the patches divert its begin and its queries (`runners/start-hooks.ts`).
+ *   has its own `connect`, and the patches divert its begin and its queries (`runners/start-hook-stand-in.ts`).
  * - If a transaction of `typeorm-transactional` has become a savepoint, its commit hooks are removed, and `afterCommit()` runs them instead
  *   (`runners/manager-contexts.ts`).
- * - Under `replaceLocks`, the runner of a test's own transaction is wrapped while calls run (`testing/test-doubles/test-runner-uses.ts`).
+ * - Under `replaceLocks`, the runner of a test's own transaction is wrapped while calls run (`testing/test-doubles/query-runner-interceptor.ts`).
  * - While an entity's row is locked through the application's hooks, the connection's `query` turns off the driver's timeout
  *   (`rows/deferred-row-lock.ts`).
  * - A call that has waited in the process moves its request forward in the pool's queue (`pool/queue-position.ts`).
@@ -45,7 +45,7 @@
  *   (`drivers/pg.ts`).
  * - `read` of a stream in a transaction with locks is wrapped, to notice a reader that has stopped (`session/lock-session.ts`).
  * - An error of a subscriber after the commit gets a note in its message (`session/lock-link.ts`).
- * - If TypeORM is unused at startup, its global gets a setter until TypeORM's first use (`loaded-typeorm.ts`).
+ * - If TypeORM is unused at startup, its global gets a setter until TypeORM's first use (`typeorm-finder.ts`).
  * - `AsyncLocalStorage.prototype.getStore` is wrapped for one synchronous call, to find the storage of `typeorm-transactional`
  *   (`runners/manager-contexts.ts`).
  *
@@ -53,8 +53,8 @@
  * `@nestjs-cls/transactional`.
  *
  * `docs/reference/integrations.md` lists what `LockModule` changes in Nest itself. Those wrappers and hooks are in
- * `nest/setup/locked-methods.ts`, `nest/integrations/event-consumers.ts`, `nest/module/lifecycle-order.ts` and
- * `schedules/cron/nest-schedule.ts`.
+ * `nest/setup/locked-method-setup.ts`, `nest/integrations/event-consumer-patches.ts`, `nest/module/lifecycle-order.ts` and
+ * `schedules/cron/nest-schedule-adapter.ts`.
  *
  * TypeORM's classes stay patched until the process exits.
  */
@@ -64,14 +64,14 @@ import { processGlobal } from '../../../utils/process-global.js';
 import { ownerOf, unbound } from '../../../utils/provider-proxies.js';
 import { isInsideLock } from '../../../transactions/state/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../internals/data-source-record.js';
-import { plainMethods, WATCHED_METHODS } from '../internals/hooks.js';
+import { plainMethods, WATCHED_METHODS } from '../internals/hook-detection.js';
 import { runSave, runTransaction } from './manager-methods.js';
-import { watchIfOutside } from '../joining/outside-queries.js';
-import { asEntityHooks, ENTITY_EVENTS, markingSave } from '../joining/outside-writes.js';
+import { watchIfOutside } from '../joining/outside-query-warning.js';
+import { asEntityHooks, ENTITY_EVENTS, markingSave } from '../joining/outside-write-check.js';
 import { noteBegin, openStream, releaseRunner, sendQuery } from './runner-methods.js';
-import { createRunner } from './source-methods.js';
+import { createRunner } from './data-source-methods.js';
 import { asRawQuery } from '../runners/session-settings.js';
-import { standIns } from '../runners/start-hooks.js';
+import { standIns } from '../runners/start-hook-stand-in.js';
 import { staleSaveCheckOf, type UpdateEvent } from '../stale-saves/stale-save-check.js';
 import { keepingLocks } from './unawaited-writes.js';
 import {
@@ -181,7 +181,7 @@ const SELECT_BUILDER_PATCHES: Patches<SelectBuilder> = {
   },
 };
 
-/** Marks the async context of entity hooks, such as `afterInsert`, with the runner of their event: see `joining/outside-writes.ts`. */
+/** Marks the async context of entity hooks, such as `afterInsert`, with the runner of their event: see `joining/outside-write-check.ts`. */
 const patchOfHooks: Patches<{ readonly queryRunner: Runner }>[string] = (broadcast, request: [], self) =>
   asEntityHooks(self.queryRunner, () => broadcast(...request));
 
@@ -236,7 +236,7 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
      * call, it is rejected instead. On PostgreSQL, a query that doesn't join is cancelled after it has waited 5 seconds for a row of the
      * idle transaction. A query in `outsideLocks()` only gets a warning.
      *
-     * Each query also passes the guards, and a write that would miss its call's transaction is rejected (`joining/outside-writes.ts`).
+     * Each query also passes the guards, and a write that would miss its call's transaction is rejected (`joining/outside-write-check.ts`).
      */
     query(_send, [sql, ...more]: [string, ...unknown[]], self, native: Runner['query']) {
       const instead = standIns.get(self);
@@ -288,7 +288,7 @@ function applyToSource(source: Source, name: 'createQueryRunner' | 'query', isLa
   if (owner !== undefined) applyOne(owner, name, dataSourcePatches(isLate));
 }
 
-/** Patches `createQueryRunner` again, around the wrappers that were added after startup: see `runners/post-start-wrappers.ts`. */
+/** Patches `createQueryRunner` again, around the wrappers that were added after startup: see `runners/late-runner-wrappers.ts`. */
 export function patchAroundLateWrappers(source: Source): void {
   applyToSource(source, 'createQueryRunner', true);
 }

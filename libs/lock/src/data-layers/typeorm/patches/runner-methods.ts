@@ -3,19 +3,19 @@ import type { Readable } from 'node:stream';
 import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
 import { enterManualTransaction, hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
 import { noteProgress } from '../../../core/call-tree/wait-graph.js';
-import { plainEndOf } from '../../../sql/statements.js';
+import { plainEndOf } from '../../../sql/sql-text-analysis.js';
 import { handleRegistry, type HandleTarget } from '../../../transactions/handle-registry.js';
 import { commitGuarded, sendToGate, type Ask } from '../../../transactions/guards/guards.js';
 import { Transaction } from '../../../transactions/state/transaction.js';
 import { isJoined, recordOf } from '../internals/data-source-record.js';
 import { isConnected, sourceOf, textOfQuery, type Runner } from '../internals/private-members.js';
-import { withoutProxy } from '../internals/proxies.js';
+import { withoutProxy } from '../internals/proxy-unwrapping.js';
 import { ApplicationLink, applicationLinkOf } from '../joining/application-link.js';
 import { senderOf } from '../runners/query-forwarding.js';
 import { isSaveOwnCode } from '../runners/runner-data.js';
 import { buffered, runnerLinkOf } from '../runners/runner-link.js';
-import { discardIfEndTimedOut, warnIfLeftOpen } from '../joining/timed-out-ends.js';
-import { sendUnjoined } from '../joining/unjoined-queries.js';
+import { discardIfEndTimedOut, warnIfLeftOpen } from '../joining/commit-rollback-timeouts.js';
+import { sendUnjoined } from '../joining/query-join-router.js';
 
 /** Calls TypeORM's own method with the original parameters, on any runner and with any text. */
 type Native<T> = (runner: Runner, sql: string) => Promise<T>;

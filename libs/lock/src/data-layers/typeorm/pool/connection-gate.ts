@@ -1,7 +1,7 @@
 /** The queues in which calls of `typeormLock()` wait inside this process, so that waiting calls don't use up the connection pool. */
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
 import { Latch } from '../../../utils/promises.js';
-import { AdmissionQueue } from './admissions.js';
+import { AdmissionQueue } from './admission-queue.js';
 import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
 /**

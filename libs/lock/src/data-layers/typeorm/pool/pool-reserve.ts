@@ -1,4 +1,4 @@
-import { AdmissionQueue } from './admissions.js';
+import { AdmissionQueue } from './admission-queue.js';
 import { ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
 
 /**

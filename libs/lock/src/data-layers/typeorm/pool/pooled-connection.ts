@@ -6,12 +6,12 @@
  * | step | what happens                                                           | file                                    |
  * | ---- | ---------------------------------------------------------------------- | --------------------------------------- |
  * | 1    | the call waits for its key and for room in the pool, with no connection | `connection-gate.ts`, `pool-reserve.ts` |
- * | 2    | `createQueryRunner()` and `connect()`                                  | `checkouts.ts`, `queue-position.ts`         |
+ * | 2    | `createQueryRunner()` and `connect()`                                  | `connection-checkouts.ts`, `queue-position.ts`         |
  * | 3    | the BEGIN and the lock or fence, usually in one message                | this file                               |
- * | 4    | `startTransaction()`; with start hooks, an entity's row is locked last | `lock-link.ts`, `call-runner.ts`        |
+ * | 4    | `startTransaction()`; with start hooks, an entity's row is locked last | `lock-link.ts`, `call-query-runner.ts`        |
  * | 5    | the method runs, and the transaction is kept alive                     | `lock-session.ts`                       |
- * | 6    | `commitTransaction()` or `rollbackTransaction()`, with the end hooks   | `lock-link.ts`, `ended-connection.ts`   |
- * | 7    | `release()`                                                            | `checkouts.ts`                          |
+ * | 6    | `commitTransaction()` or `rollbackTransaction()`, with the end hooks   | `lock-link.ts`, `end-hook-connection.ts`   |
+ * | 7    | `release()`                                                            | `connection-checkouts.ts`                          |
  *
  * At any step, a connection in an unknown state is ended, and never reused. The server then rolls back what was open on it. A session that
  * waits for a table doesn't notice the end of its connection, so that wait is also cancelled. Statements about another session, such as
@@ -22,8 +22,8 @@
 import type { AsyncResource } from 'node:async_hooks';
 import type { DataSource, QueryRunner } from 'typeorm';
 import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
-import { errorText } from '../../../sql/failures.js';
-import type { Script, StatementResult, Statements } from '../../../sql/script.js';
+import { errorText } from '../../../sql/database-errors.js';
+import type { Script, StatementResult, Statements } from '../../../sql/statement-script.js';
 import type { Permit } from './connection-gate.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import type { Driver, DriverConnection, Interceptor } from '../drivers/driver.js';

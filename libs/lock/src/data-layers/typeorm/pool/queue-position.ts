@@ -1,5 +1,5 @@
 import { callsAround } from '../../../core/call/holding-call.js';
-import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/pools.js';
+import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/pool-inspection.js';
 import type { Source } from '../internals/private-members.js';
 
 /** The pool requests that locked calls have made, whether or not they were moved. A later call never moves ahead of one of these. */

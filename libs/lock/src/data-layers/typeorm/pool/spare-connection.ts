@@ -3,7 +3,7 @@ import {
   type ScriptSession,
   type StatementResult,
   type Statements,
-} from '../../../sql/script.js';
+} from '../../../sql/statement-script.js';
 import type { Driver, DriverConnection } from '../drivers/driver.js';
 import { within } from '../internals/wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../internals/private-members.js';

@@ -6,8 +6,8 @@ import {
   type Script,
   type StatementResult,
   type Statements,
-} from '../../../sql/script.js';
-import { pastSnapshot } from '../../../transactions/guards/snapshot.js';
+} from '../../../sql/statement-script.js';
+import { pastSnapshot } from '../../../transactions/guards/stale-snapshot.js';
 import type { LockSession } from '../session/lock-session.js';
 import { runnerLinkOf } from '../runners/runner-link.js';
 import { HeldRow } from './held-row.js';

@@ -2,7 +2,7 @@ import { AsyncResource } from 'node:async_hooks';
 import { currentFrame, runAt } from '../../../core/call-tree/frames.js';
 import { outsideLocks } from '../../../core/context/outside-locks.js';
 import { type Placement } from '../../../core/context/ambient-contexts.js';
-import { bindStartingCalls } from '../../../transactions/outside-work.js';
+import { bindStartingCalls } from '../../../transactions/outside-work-tracker.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 

@@ -1,5 +1,5 @@
 /** Defers the `afterTransactionCommit` event of a transaction inside a locked call until the call's own transaction has ended. */
-import type { Level } from '../../../transactions/state/level.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import type { SubscriberEvent } from '../internals/private-members.js';
 
 export type EndEvent = 'AfterTransactionCommit' | 'AfterTransactionRollback';

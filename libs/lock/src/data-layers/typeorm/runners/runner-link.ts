@@ -9,27 +9,27 @@ import { LockConfigurationError, type LockLostError } from '../../../contracts/l
 import { callsAround } from '../../../core/call/holding-call.js';
 import { isRefusal } from '../../../sql/mysql-family/mysql-family-dialect.js';
 import { mayChangeSession, SessionChanges } from '../../../sql/session-changes.js';
-import type { SqlFamily } from '../../../sql/statements.js';
+import type { SqlFamily } from '../../../sql/sql-text-analysis.js';
 import { handleRegistry } from '../../../transactions/handle-registry.js';
 import { effectOf } from '../../../sql/statement-effects.js';
-import { refuseStricterIsolation } from '../../../transactions/guards/isolation.js';
-import type { Level } from '../../../transactions/state/level.js';
+import { refuseStricterIsolation } from '../../../transactions/guards/isolation-levels.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import { Transaction } from '../../../transactions/state/transaction.js';
-import type { Link } from '../../../transactions/state/link.js';
+import type { Link } from '../../../transactions/state/transaction-link.js';
 import { QueueingGate, textOf, type GatedLink } from '../../../transactions/query-gate.js';
 import { runThroughHandle } from '../../../transactions/tenants/setting-owners.js';
 import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import { TransactionSettings, type Origin } from '../../../transactions/tenants/transaction-settings.js';
-import type { Snapshot } from '../../../transactions/guards/snapshot.js';
+import type { Snapshot } from '../../../transactions/guards/stale-snapshot.js';
 import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
-import { hasStartSubscribers, isWrapped } from '../internals/hooks.js';
+import { hasStartSubscribers, isWrapped } from '../internals/hook-detection.js';
 import { checkIsolationName, type Runner, type SubscriberEvent } from '../internals/private-members.js';
 import { HookSettings } from './session-settings.js';
 import { managerContextsOf } from './manager-contexts.js';
 import { DeferredEndEvents, type RunnerCommit, type BroadcastEnd } from './deferred-end-events.js';
 import { RawSavepoints, RawLevels } from '../../../transactions/state/raw-savepoints.js';
 import { InheritedData } from './runner-data.js';
-import { onStandIn, replayStartSubscribers } from './start-hooks.js';
+import { onStandIn, replayStartSubscribers } from './start-hook-stand-in.js';
 
 /** Watches the connection of a transaction that has locks or fences in the database. `LockSession` implements it. */
 export interface ConnectionGuard {
@@ -48,7 +48,7 @@ export interface ConnectionGuard {
   leave(): Promise<void>;
 }
 
-/** Lends a transaction's connection to subscribers after the transaction's end: see `pool/ended-connection.ts`. */
+/** Lends a transaction's connection to subscribers after the transaction's end: see `pool/end-hook-connection.ts`. */
 export interface ConnectionLender {
   readonly runner: Runner | undefined;
   lend(): Runner | undefined;
@@ -140,7 +140,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Whether the application's wrapper of `startTransaction()` must run again for a savepoint: see `start-hooks.ts`. That is not done if the
+   * Whether the application's wrapper of `startTransaction()` must run again for a savepoint: see `start-hook-stand-in.ts`. That is not done if the
    * end is wrapped too, because the two wrappers may count transactions, and the stand-in runner never ends one.
    */
   private get needsStartWrapper(): boolean {

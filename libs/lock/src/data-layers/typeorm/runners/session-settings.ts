@@ -20,9 +20,9 @@ import {
   type Query,
   SETTINGS,
 } from '../../../sql/connection-settings.js';
-import type { SqlFamily } from '../../../sql/statements.js';
+import type { SqlFamily } from '../../../sql/sql-text-analysis.js';
 import { isSlot } from '../../../transactions/state/connection-queue.js';
-import type { Level } from '../../../transactions/state/level.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import { settingsOwnerAround } from '../../../transactions/tenants/setting-owners.js';
 import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import type { Origin } from '../../../transactions/tenants/transaction-settings.js';

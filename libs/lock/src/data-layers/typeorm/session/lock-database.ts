@@ -8,7 +8,7 @@ import type { RunnerLink } from '../runners/runner-link.js';
 import { assertIntegration } from '../../../contracts/integrations.js';
 import { LockConfigurationError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
 import type { StrategyContext } from '../../../contracts/lock-strategy.js';
-import { ALTERNATIVES, VERSION_QUERY, type DatabaseUser } from '../../../sql/databases.js';
+import { ALTERNATIVES, VERSION_QUERY, type DatabaseUser } from '../../../sql/database-detection.js';
 import {
   BLOCKED_TABLE_ADVICE,
   errorText,
@@ -16,13 +16,13 @@ import {
   isServerFull,
   mayNotEndSession,
   TOO_MANY_LOCKS_ADVICE,
-} from '../../../sql/failures.js';
+} from '../../../sql/database-errors.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
-import { hasRows, type StatementResult, type Statements, valueOf } from '../../../sql/script.js';
+import { hasRows, type StatementResult, type Statements, valueOf } from '../../../sql/statement-script.js';
 import { TablePurge } from '../../../sql/table-purge.js';
-import { Checkouts } from '../pool/checkouts.js';
+import { Checkouts } from '../pool/connection-checkouts.js';
 import { POLL_INTERVAL_MS, PooledConnection } from '../pool/pooled-connection.js';
-import { dialectOf, needsVersion } from '../table/dialect-of.js';
+import { dialectOf, needsVersion } from '../table/dialect-resolver.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import { SpareConnection } from '../pool/spare-connection.js';
 import type { Driver } from '../drivers/driver.js';
@@ -33,9 +33,9 @@ import { ExplainedTimeout, ResponseTimeout, pause, WaitLimit } from '../internal
 import type { DataSourceRecord, JoinedRunnerFactory } from '../internals/data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
 import { patchForJoining } from '../patches/patches.js';
-import { connectionsInUse, poolSizeOf } from '../internals/pools.js';
+import { connectionsInUse, poolSizeOf } from '../internals/pool-inspection.js';
 import { missingDriverMembers, type Source } from '../internals/private-members.js';
-import { sourceInUse } from '../internals/proxies.js';
+import { sourceInUse } from '../internals/proxy-unwrapping.js';
 
 /** Everything that locks share for one data source: its dialect, its connections, and the check of its lock table. */
 export class LockDatabase {

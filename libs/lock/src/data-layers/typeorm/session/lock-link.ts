@@ -15,13 +15,13 @@ import type { Runner, SubscriberEvent } from '../internals/private-members.js';
 import type { LeaseTransaction } from '../../../contracts/lock-strategy.js';
 import type { Statement } from '../../../contracts/data-layer.js';
 import type { CallInTest } from '../../../contracts/lock-transactions.js';
-import type { StatementResult } from '../../../sql/script.js';
-import { markAsAfterCommit, withAdvice } from '../../../transactions/state/failures.js';
+import type { StatementResult } from '../../../sql/statement-script.js';
+import { markAsAfterCommit, withAdvice } from '../../../transactions/state/statement-failures.js';
 import type { ConnectedCall } from '../../../transactions/state/pool-monitor.js';
 import { Latch } from '../../../utils/promises.js';
-import { isWrapped } from '../internals/hooks.js';
-import { CallRunner } from './call-runner.js';
-import { EndedConnection } from '../pool/ended-connection.js';
+import { isWrapped } from '../internals/hook-detection.js';
+import { CallRunner } from './call-query-runner.js';
+import { EndedConnection } from '../pool/end-hook-connection.js';
 import { type PooledConnection, ROLLBACK_LIMIT_MS } from '../pool/pooled-connection.js';
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
@@ -29,7 +29,7 @@ import { LockSession } from './lock-session.js';
 import { within } from '../internals/wait-limit.js';
 import type { JoinedRunner } from '../internals/data-source-record.js';
 import { StaleSaveChecks } from '../stale-saves/stale-save-check.js';
-import type { Level } from '../../../transactions/state/level.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import type { LaterKeyTurns } from '../pool/multi-key-queueing.js';
 
 /** The link of a transaction that a locked call has begun. Its {@link LockSession} watches the server. */
@@ -48,7 +48,7 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   onEnding: (() => void) | undefined;
   /** Set if the call has further keys, which it will lock in this transaction. */
   laterKeyTurns: LaterKeyTurns | undefined;
-  /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/transaction-of-test.ts`. */
+  /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/test-wrapping-transaction.ts`. */
   inTest: CallInTest | undefined;
   declare ended: EndedConnection | undefined;
   /**

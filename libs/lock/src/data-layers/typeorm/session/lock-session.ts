@@ -6,12 +6,16 @@ import type { Readable } from 'node:stream';
 import { QueryFailedError } from 'typeorm';
 import type { ConnectionGuard, RunnerLink } from '../runners/runner-link.js';
 import { LockLostError } from '../../../contracts/lock-error.js';
-import { errorText, isServerFull } from '../../../sql/failures.js';
+import { errorText, isServerFull } from '../../../sql/database-errors.js';
 import type { LockIdentity } from '../../../sql/lock-table.js';
-import type { StatementResult, Statements } from '../../../sql/script.js';
-import { ENDED_BY_STATEMENT, endsSession, type Loss } from '../../../transactions/state/failures.js';
-import type { Level } from '../../../transactions/state/level.js';
-import { pastSnapshot } from '../../../transactions/guards/snapshot.js';
+import type { StatementResult, Statements } from '../../../sql/statement-script.js';
+import {
+  ENDED_BY_STATEMENT,
+  endsSession,
+  type Loss,
+} from '../../../transactions/state/statement-failures.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
+import { pastSnapshot } from '../../../transactions/guards/stale-snapshot.js';
 import { LAST_QUERY_LIMIT_MS, type Transaction } from '../../../transactions/state/transaction.js';
 import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from '../pool/pooled-connection.js';
 import type { Grant } from '../../../sql/dialect.js';

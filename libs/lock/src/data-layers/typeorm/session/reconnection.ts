@@ -1,9 +1,9 @@
-import { hasCode } from '../../../sql/failures.js';
-import { hasRows } from '../../../sql/script.js';
+import { hasCode } from '../../../sql/database-errors.js';
+import { hasRows } from '../../../sql/statement-script.js';
 import { POLL_INTERVAL_MS, type PooledConnection } from '../pool/pooled-connection.js';
 import type { LockDatabase } from './lock-database.js';
 import { ResponseTimeout, pause, type WaitLimit } from '../internals/wait-limit.js';
-import { poolSizeOf } from '../internals/pools.js';
+import { poolSizeOf } from '../internals/pool-inspection.js';
 import { listenToLogins } from '../internals/private-members.js';
 
 /** The error codes of a server that has become a read-only replica. The first is PostgreSQL's, and the others are MySQL's and MariaDB's. */

@@ -2,11 +2,18 @@
  * Tracks the periods in which a transaction on MySQL or MariaDB has only read. If a row has changed within one such period, then another
  * session has changed it. A write to any table ends the period, because a trigger or a foreign key can make that write change the row.
  */
-import { mayCall } from '../../../sql/functions.js';
-import { rowsOf } from '../../../sql/rows.js';
-import { isRead, locksRows, mayRead, namesIn, readsNothing, statementsOf } from '../../../sql/statements.js';
+import { mayCall } from '../../../sql/stored-function-lookup.js';
+import { rowsOf } from '../../../sql/response-rows.js';
+import {
+  isRead,
+  locksRows,
+  mayRead,
+  namesIn,
+  readsNothing,
+  statementsOf,
+} from '../../../sql/sql-text-analysis.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
-import { listenToStatements } from '../drivers/mysql2-statements.js';
+import { listenToStatements } from '../drivers/mysql2-statement-listener.js';
 
 /** A period in which the connection has sent only plain reads. The set has the names in each of those reads: see {@link namesIn}. */
 export type ReadPeriod = ReadonlySet<string>;

@@ -14,8 +14,8 @@
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
-import { ASK_ISOLATION, keepsSnapshot } from '../../../transactions/guards/isolation.js';
-import type { Level } from '../../../transactions/state/level.js';
+import { ASK_ISOLATION, keepsSnapshot } from '../../../transactions/guards/isolation-levels.js';
+import type { Level } from '../../../transactions/state/transaction-level.js';
 import { settingsChainOf } from '../../../transactions/tenants/setting-values.js';
 import { isInsideLock, type Transaction } from '../../../transactions/state/transaction.js';
 import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';

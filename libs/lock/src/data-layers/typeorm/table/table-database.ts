@@ -1,5 +1,5 @@
 import type { DataSource } from 'typeorm';
-import type { StatementResult, Statements } from '../../../sql/script.js';
+import type { StatementResult, Statements } from '../../../sql/statement-script.js';
 import type { Dialect } from '../../../sql/dialect.js';
 
 /** What `TableCheck` needs of a `LockDatabase`. */

@@ -9,7 +9,7 @@ import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { Logger } from '../../../utils/logger.js';
 import { OVERDUE_AFTER_MS } from '../../../core/features/jobs/job-status.js';
 import { duration } from '../../../observe/watch/model/formatting.js';
-import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
+import { nextTickOf, type Schedule } from '../cron/nest-schedule-adapter.js';
 
 /** A run of a job that is about to begin. */
 export interface JobRun {

@@ -1,12 +1,12 @@
 import { withTimeout } from '../../../utils/with-timeout.js';
 import type { JobStore } from '../../../contracts/internal/job-store.js';
 import { SHUTDOWN_STEP_TIMEOUT_MS } from '../../../contracts/lock-strategy.js';
-import type { JobEventPayload } from '../../../core/features/jobs/job-events.js';
+import type { JobEventPayload } from '../../../core/features/jobs/job-record-reducer.js';
 import { changeJobs } from '../../../core/features/jobs/job-records.js';
 import { RecordWriter } from '../../../core/features/jobs/record-writer.js';
 import type { StoredJob } from '../../../core/features/jobs/stored-job.js';
 import type { Due } from '../../../core/features/jobs/tick.js';
-import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
+import { nextTickOf, type Schedule } from '../cron/nest-schedule-adapter.js';
 import { RecordedRun } from './recorded-run.js';
 
 /** How long a run waits for its start to be recorded. If it didn't wait, a crash in the method's first lines would leave no trace. */

@@ -2,7 +2,7 @@ import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 import type { Lease } from '../../../core/call/lease.js';
 import { summarizeError } from '../../../core/diagnostics/error-summary.js';
-import type { JobEventPayload } from '../../../core/features/jobs/job-events.js';
+import type { JobEventPayload } from '../../../core/features/jobs/job-record-reducer.js';
 import type { StoredRun } from '../../../core/features/jobs/stored-job.js';
 import type { Due } from '../../../core/features/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-call-observer.js';

@@ -14,7 +14,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { printable } from '../../../contracts/keys/lock-key.js';
 import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import { labelOf } from '../../../core/decorators/method-wrapping.js';
-import { nextTickOf, type Schedule } from '../cron/nest-schedule.js';
+import { nextTickOf, type Schedule } from '../cron/nest-schedule-adapter.js';
 
 /** How many steps the check looks ahead in two schedules. Eight steps cover a week of daily ticks, and each step costs milliseconds. */
 const MAX_LOOKAHEAD_STEPS = 8;

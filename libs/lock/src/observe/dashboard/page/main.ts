@@ -1,7 +1,7 @@
 import { render } from 'lit-html';
 import type { LockDetails, Overview } from '../../watch/model/dashboard.types.js';
 import { callText } from '../../watch/model/formatting.js';
-import { drawKeepingFocus } from './focus.js';
+import { drawKeepingFocus } from './keyboard-focus.js';
 import {
   type Actions,
   idOf,
@@ -11,7 +11,7 @@ import {
   readRoute,
   searchAddress,
 } from './state.js';
-import { viewOf } from './view.js';
+import { viewOf } from './page-layout.js';
 
 /*
  * The entry point of the dashboard in the browser. It polls the server every two seconds, and redraws the page from the response:

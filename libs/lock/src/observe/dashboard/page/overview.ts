@@ -31,8 +31,8 @@ import {
   usualActivity,
   waitOf,
   waits,
-} from './drawing.js';
-import { jobRow, jobsHeading } from './jobs.js';
+} from './timeline-drawing.js';
+import { jobRow, jobsHeading } from './job-views.js';
 import { idOf, lockAddress, searchAddress } from './state.js';
 
 /*

@@ -1,6 +1,6 @@
 /** One open connection to a Redis server. It sends the scripts and subscriptions of locks, and notices when the server falls silent. */
 import { Command, type Redis } from 'ioredis';
-import { isErrorReply } from '../../redis-server/refusals.js';
+import { isErrorReply } from '../../redis-server/rejected-commands.js';
 import { RedisClock } from '../core/redis-clock.js';
 import { SCRIPTS } from '../core/scripts/scripts.generated.js';
 import type { LocalClock } from '../local-clock.js';

@@ -9,7 +9,7 @@ import {
   refusedIn,
   tryCommands,
   type ScriptCommand,
-} from '../../redis-server/refusals.js';
+} from '../../redis-server/rejected-commands.js';
 
 /**
  * What the scripts send, besides their messages.

@@ -2,8 +2,8 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Redis } from 'ioredis';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { fieldsOf, type ServerInfo } from '../../redis-server/evictions.js';
-import { replyTo, isErrorReply, refusedBy } from '../../redis-server/refusals.js';
+import { fieldsOf, type ServerInfo } from '../../redis-server/eviction-watch.js';
+import { replyTo, isErrorReply, refusedBy } from '../../redis-server/rejected-commands.js';
 
 /** How long one handshake waits for a server that loads its data. */
 const MAX_LOADING_WAIT_MS = 1_000;

@@ -1,5 +1,5 @@
 import type { Caller, Conversation } from './lock-core.types.js';
-import type { ReportedGrant } from './wire.js';
+import type { ReportedGrant } from './reply-parser.js';
 
 /*
  * The two things that both this process and Redis keep track of. An entry waits in the queue, and a grant is what the first entries become

@@ -3,7 +3,7 @@
  * and would then connect to localhost.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
-import { tlsOf } from '../../../contracts/options/settings.js';
+import { tlsOf } from '../../../contracts/options/text-settings.js';
 import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
 
 type Options = Readonly<Record<string, unknown>>;

@@ -1,0 +1,226 @@
+/** Saves the state of an entity, and restores it after a rollback. Otherwise the next flush would store the failed call's changes. */
+import { types } from 'node:util';
+import { ScalarReference, Utils, type Collection, type EntityProperty } from '@mikro-orm/core';
+import { loadedNamesOf, SavedState, type Data } from '../private-members.js';
+import {
+  fillCollection,
+  isCollection,
+  keysOf,
+  newCollection,
+  propertiesOf,
+  setStored,
+  storedValuesOf,
+  writeProperty,
+} from './entity-state.js';
+import { saveLoadRecords } from './refresh/load-recorder.js';
+
+export class SavedEntity {
+  readonly state: SavedState;
+  private readonly properties: SavedProperty[];
+  private readonly loadedNames: string[];
+
+  constructor(readonly entity: object) {
+    const stored = { ...storedValuesOf(entity) };
+    this.state = new SavedState(entity);
+    this.loadedNames = [...loadedNamesOf(entity)];
+    this.properties = propertiesOf(entity).map((each) => new SavedProperty(entity, each, stored));
+  }
+
+  get({ name }: EntityProperty): SavedProperty | undefined {
+    return this.properties.find(({ property }) => property.name === name);
+  }
+
+  /** Keeps what other code has done to a property since `before`, as if that had happened before the entity was saved. */
+  keep(before: SavedProperty, isRead: boolean): void {
+    const saved = this.get(before.property);
+    if (saved !== undefined && (isRead || before.isEmpty)) {
+      this.properties[this.properties.indexOf(saved)] = new SavedProperty(this.entity, before.property);
+      this.loadedNames.push(before.property.name);
+    } else {
+      saved?.keep(before);
+    }
+    this.state.keepTouch();
+  }
+
+  restore(): void {
+    // Before the properties, which need the snapshot, and after them, because their setters mark the entity as changed.
+    this.state.restore();
+    for (const property of this.properties) property.restore();
+    this.state.restore();
+    const names = loadedNamesOf(this.entity);
+    names.clear();
+    for (const name of this.loadedNames) names.add(name);
+  }
+}
+
+export class SavedProperty {
+  private value: unknown;
+  /** What was in the objects inside the value, such as those of JSON. */
+  private contents: Contents | undefined;
+  private readonly members: SavedMembers | undefined;
+  /** Whether the value had not been loaded. */
+  readonly isEmpty: boolean;
+
+  constructor(
+    readonly entity: object,
+    readonly property: EntityProperty,
+    readonly stored: Data = { ...storedValuesOf(entity) },
+  ) {
+    const value: unknown = Reflect.get(entity, property.name);
+    this.value = value;
+    this.members = isCollection(value) ? new SavedMembers(value) : undefined;
+    this.contents = contentsOf(value);
+    const isLazy = value instanceof ScalarReference || isCollection(value);
+    this.isEmpty = isLazy ? !value.isInitialized() : value === undefined;
+  }
+
+  get hasChanged(): boolean {
+    return (
+      !Object.is(this.value, Reflect.get(this.entity, this.property.name)) ||
+      this.members?.hasChanged === true ||
+      this.hasChangedInside
+    );
+  }
+
+  get hasChangedInside(): boolean {
+    return [...(this.contents ?? [])].some(([object, content]) => !isSameList(content, contentOf(object)));
+  }
+
+  /** Whether the value is an object that code can change in place, and the entity has another value now. */
+  get isReplacedObject(): boolean {
+    return this.contents !== undefined && this.value !== Reflect.get(this.entity, this.property.name);
+  }
+
+  /** Whether nothing has happened to the property between the two moments. */
+  equals(other: SavedProperty): boolean {
+    const partsOf = ({ value, contents, members, stored, property }: SavedProperty): unknown[] =>
+      members
+        ? [...members.items]
+        : [value, ...[...(contents?.values() ?? [])].flat(), ...keysOf(property).map((key) => stored[key])];
+    return isSameList(partsOf(this), partsOf(other));
+  }
+
+  /** Whether the property was read from the database since, or flushed. */
+  get wasSynced(): boolean {
+    const stored = storedValuesOf(this.entity);
+    return (
+      this.members?.wasSynced ??
+      keysOf(this.property).some((key) => !Object.is(this.stored[key], stored[key]))
+    );
+  }
+
+  keep(before: SavedProperty): void {
+    if (this.members !== undefined && before.members !== undefined) return this.members.keep(before.members);
+    this.value = Reflect.get(this.entity, this.property.name);
+    this.contents = contentsOf(this.value);
+  }
+
+  restore(): void {
+    const { entity, property, value } = this;
+    setStored(entity, property, this.stored);
+    if (!this.hasChanged && !this.wasSynced) return;
+    writeProperty(entity, property, value);
+    this.members?.restore(property);
+    this.restoreInside();
+    // A loaded `Ref` can't be emptied, so the entity gets a new `Ref`.
+    if (this.isEmpty && value instanceof ScalarReference && value.isInitialized()) {
+      const empty = new ScalarReference();
+      empty.bind(entity, property.name as never);
+      writeProperty(entity, property, empty);
+    }
+  }
+
+  restoreInside(): void {
+    for (const [object, content] of this.contents ?? [])
+      if (!isSameList(content, contentOf(object))) setContent(object, content);
+  }
+}
+
+/** The items of a collection. */
+class SavedMembers {
+  items: readonly object[];
+  private isDirty: boolean;
+  private readonly isLoaded: boolean;
+  /** MikroORM replaces it with each read and flush. Undefined if the collection was overwritten without a read. */
+  private readonly snapshot: readonly object[] | undefined;
+  private readonly stored: readonly object[];
+  private readonly restoreLoadRecords: ((to: Collection<object>) => void) | undefined;
+
+  constructor(private readonly collection: Collection<object>) {
+    this.items = collection.getItems(false);
+    this.isDirty = collection.isDirty();
+    this.isLoaded = collection.isInitialized();
+    this.snapshot = collection.getSnapshot();
+    this.stored = [...(this.snapshot ?? [])];
+    this.restoreLoadRecords = this.isLoaded ? saveLoadRecords(collection) : undefined;
+  }
+
+  get hasChanged(): boolean {
+    const { collection } = this;
+    return (
+      this.isLoaded !== collection.isInitialized() ||
+      this.isDirty !== collection.isDirty() ||
+      !isSameList(this.items, collection.getItems(false))
+    );
+  }
+
+  get wasSynced(): boolean {
+    return this.snapshot !== this.collection.getSnapshot();
+  }
+
+  keep(before: SavedMembers): void {
+    const [old, now] = [new Set(before.items), new Set(this.collection.getItems(false))];
+    const left = this.items.filter((item) => now.has(item) || !old.has(item));
+    this.items = [...new Set([...left, ...[...now].filter((item) => !old.has(item))])];
+    this.isDirty = true;
+  }
+
+  restore(property: EntityProperty): void {
+    let { collection } = this;
+    const isOverwritten = this.snapshot === undefined;
+    // Only a new collection gets back into these two states.
+    if (isOverwritten ? this.wasSynced : this.isLoaded !== collection.isInitialized()) {
+      collection = newCollection(collection.owner, property);
+      if (isOverwritten) collection.set([]);
+    }
+    fillCollection(collection, this.items, this.stored, this.isDirty);
+    this.restoreLoadRecords?.(collection);
+  }
+}
+
+type Contents = Map<object, readonly unknown[]>;
+
+/** Objects are put back in place, because a copy would break a class with private fields. */
+function contentsOf(value: unknown, found?: Contents): Contents | undefined {
+  const isOpaque = typeof value !== 'object' || value === null || ArrayBuffer.isView(value);
+  if (isOpaque || Utils.isEntity(value, true) || isCollection(value) || found?.has(value)) return found;
+  const content = contentOf(value);
+  const all = (found ?? new Map<object, readonly unknown[]>()).set(value, content);
+  for (const inner of content) contentsOf(inner, all);
+  return all;
+}
+
+/** All that is in an object, as a flat list. */
+function contentOf(object: object): readonly unknown[] {
+  if (types.isDate(object)) return [object.getTime()];
+  if (object instanceof ScalarReference) return [object.unwrap()];
+  if (Array.isArray(object) || types.isSet(object)) return [...(object as Iterable<unknown>)];
+  return (types.isMap(object) ? [...object] : Object.entries(object)).flat();
+}
+
+function setContent(object: object, content: readonly unknown[]): void {
+  if (types.isDate(object)) return void object.setTime(content[0] as number);
+  if (object instanceof ScalarReference) return object.set(content[0]);
+  if (Array.isArray(object)) return void Object.assign(object, content, { length: content.length });
+  if (types.isSet(object) || types.isMap(object)) object.clear();
+  else for (const key of Object.keys(object)) Reflect.deleteProperty(object, key);
+  if (types.isSet(object)) return content.forEach((item) => object.add(item));
+  for (let index = 0; index < content.length; index += 2) {
+    if (types.isMap(object)) object.set(content[index], content[index + 1]);
+    else Reflect.set(object, content[index] as string, content[index + 1]);
+  }
+}
+
+function isSameList(one: readonly unknown[], other: readonly unknown[]): boolean {
+  return one.length === other.length && one.every((item, index) => Object.is(item, other[index]));
+}

@@ -1,0 +1,192 @@
+/**
+ * When another writer has added entities to a relation, the refresh loads them here. It loads the columns and relations that the caller's
+ * original load requested, and runs hooks and subscribers.
+ */
+import { FlushMode, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import {
+  loadedNamesOf,
+  metaOf,
+  nameOf,
+  schemaOf,
+  tableOf,
+  type Data,
+  type Hint,
+} from '../../private-members.js';
+import {
+  columnsOf,
+  groupBy,
+  isLoaded,
+  propertyOf,
+  unloadedPropertiesOf,
+  writeProperty,
+} from '../entity-state.js';
+import {
+  requestedColumnsOf,
+  columnsBelow,
+  copyCondition,
+  loadRecordOf,
+  type Columns,
+  type LoadOptions,
+} from './load-recorder.js';
+import { isPopulated, pathsOf, type Relation } from './relation-reader.js';
+import { chunksOf } from './changed-row-finder.js';
+
+/** The entities that another writer has added to one relation. */
+export interface AddedTargets {
+  readonly relation: Relation;
+  readonly targets: readonly object[];
+  /** An entity that the relation had before. It shows what the caller has loaded of each. */
+  readonly model: object | undefined;
+}
+
+export async function loadAddedTargets(em: EntityManager, gains: readonly AddedTargets[]): Promise<void> {
+  const groups = groupBy(gains, sourceOf)
+    .flatMap((group) => groupBy(group, ({ relation }) => relation.property))
+    .flatMap((group) => groupBy(group, ({ relation }) => relation.schema));
+  for (const group of groups) {
+    const [{ relation }] = group;
+    const model = group.map((gain) => gain.model).find((each) => each && isLoaded(each));
+    if (model === undefined && relation.load.hint.field.endsWith(':ref')) continue;
+    const columns = chosenColumnsOf(group[0], model);
+    const all = [...new Set(group.flatMap((gain) => gain.targets))];
+    for (const targets of groupBy(all, tableOf).flatMap(chunksOf)) {
+      await loadColumns(em, targets, relation, columns);
+      const loaded = targets.filter(isLoaded);
+      await populateBelow(em, loaded, relation, columns);
+      if (model !== undefined) await populateLike(em, loaded, model);
+    }
+  }
+}
+
+/** The load that has chosen the columns: that of the relation, or that of its earlier target. */
+function sourceOf({ relation, model }: AddedTargets): Columns {
+  return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;
+}
+
+function chosenColumnsOf(gain: AddedTargets, model: object | undefined): Columns {
+  const { property, load } = gain.relation;
+  const source = sourceOf(gain);
+  const { fields, exclude = [] } = source === load ? columnsBelow(load, property.name) : source;
+  return fields
+    ? { fields: [...fields, ...(String(property.kind) === '1:m' ? [property.mappedBy] : [])] }
+    : { exclude: [...exclude, ...(model ? unloadedPropertiesOf(model) : [])] };
+}
+
+async function loadColumns(
+  em: EntityManager,
+  targets: readonly object[],
+  relation: Relation,
+  { fields, exclude }: Columns,
+): Promise<void> {
+  const { property, load, schema } = relation;
+  // MikroORM would leave out the whole relation for a path below it.
+  const isOwn = (path: string): boolean =>
+    property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
+  const earlier = isPopulated(relation) ? targets.filter(isLoaded) : [];
+  const references = targets.filter((target) => !isLoaded(target));
+  // The filters may have changed since the load.
+  for (const filters of [load.filters, false]) {
+    const options = { filters, schema, fields, exclude: exclude?.filter(isOwn) };
+    const missing = references.filter((target) => !isLoaded(target));
+    await find(em, missing, property, options);
+    await loadMissing(em, earlier, property, options);
+  }
+  // MikroORM 6 selects formulas in spite of `exclude`.
+  for (const each of property.targetMeta?.props ?? [])
+    if (each.formula && exclude?.includes(each.name))
+      for (const target of references) writeProperty(target, each, undefined);
+}
+
+/** Repeats what the load of a relation has populated below it. */
+async function populateBelow(
+  em: EntityManager,
+  targets: readonly object[],
+  { property, load, schema }: Relation,
+  columns: Columns,
+): Promise<void> {
+  const where = (load.where as Data | undefined)?.[property.name];
+  const lazy = property.targetMeta?.props.filter((each) => each.lazy).map(({ name }) => ({ field: name }));
+  for (const hints of load.hint.all === true ? [lazy, [{ field: '*' }]] : [load.hint.children])
+    await populate(em, targets, hints, { ...columns, filters: load.filters, schema, where });
+}
+
+/** Repeats what the caller has populated of an earlier target in later queries. */
+async function populateLike(em: EntityManager, targets: readonly object[], model: object): Promise<void> {
+  const loads = metaOf(model).props.flatMap(({ name }) => loadRecordOf(model, name)?.load ?? []);
+  for (const { hint, where, orderBy, filters, schema, fields, exclude, isUnknown } of loads)
+    if (!isUnknown) await populate(em, targets, [hint], { where, orderBy, filters, schema, fields, exclude });
+}
+
+/** `em.populate()` takes the class of the first entity for all, and a subclass may lack a relation. */
+async function populate(
+  em: EntityManager,
+  entities: readonly object[],
+  hints: readonly Hint[] | undefined,
+  options: LoadOptions,
+): Promise<void> {
+  for (const group of groupBy(entities, metaOf)) {
+    const paths = pathsOf(
+      hints?.filter(({ field }) => field === '*' || propertyOf(group[0], field.split(':')[0])),
+    );
+    if (paths.length > 0)
+      await em.populate(
+        group,
+        paths as never,
+        { ...copyCondition(options), ...READ, schema: schemaOf(group[0]) ?? options.schema } as never,
+      );
+  }
+}
+
+/** A join would fill the caller's other objects anew, and a flush is the method's to make. */
+const READ = { strategy: 'select-in', flushMode: FlushMode.COMMIT, disableIdentityMap: false };
+
+/** Gives partly loaded entities the chosen columns that they lack. A read of their other columns could replace objects that code holds. */
+async function loadMissing(
+  em: EntityManager,
+  targets: readonly object[],
+  property: EntityProperty,
+  { filters, schema, fields, exclude = [] }: LoadOptions,
+): Promise<void> {
+  const isChosen = (path: string): boolean => {
+    const overlaps = (other: string): boolean =>
+      `${path}.`.startsWith(`${other}.`) || other.startsWith(`${path}.`);
+    return fields ? fields.includes('*') || fields.some(overlaps) : !exclude.some(overlaps);
+  };
+  const missingOf = (target: object): string[] => {
+    const unloaded = unloadedPropertiesOf(target);
+    const pathOf = (name: string): string => {
+      const embedded = propertyOf(target, name)?.embedded;
+      return embedded ? `${pathOf(embedded[0])}.${embedded[1]}` : name;
+    };
+    return columnsOf(target)
+      .filter(({ name, formula, lazy }) =>
+        formula && !lazy ? !loadedNamesOf(target).has(name) : unloaded.includes(name),
+      )
+      .map(({ name }) => pathOf(name))
+      .filter(isChosen);
+  };
+  for (const group of groupBy(targets, (target) => missingOf(target).join())) {
+    const missing = missingOf(group[0]);
+    if (missing.length === 0) continue;
+    await find(em, group, property, { filters, schema, fields: missing });
+    // Otherwise `toJSON()` may show only the columns of this read.
+    for (const target of group) wrap(target).setSerializationContext({ fields } as never);
+  }
+}
+
+async function find(
+  em: EntityManager,
+  targets: readonly object[],
+  property: EntityProperty,
+  options: LoadOptions,
+): Promise<void> {
+  if (targets.length === 0) return;
+  const key = property.targetKey;
+  const where =
+    key === undefined ? targets : { [key]: targets.map((each): unknown => Reflect.get(each, key)) };
+  await em.find<object>(nameOf(metaOf(targets[0]).root), where, {
+    ...options,
+    ...READ,
+    schema: schemaOf(targets[0]) ?? options.schema,
+  } as never);
+}

@@ -1,0 +1,160 @@
+/**
+ * Refreshes loaded collections. A collection gets the rows that the condition of its original load finds now, and loses the rows that
+ * another writer has removed.
+ */
+import { wrap, type Collection, type EntityManager } from '@mikro-orm/core';
+import { isManaged, metaOf, nameOf, schemaOf } from '../../private-members.js';
+import {
+  collectionsOf,
+  fillCollection,
+  flushed,
+  isNew,
+  rowKeyOf,
+  targetOf,
+  unloadedPropertiesOf,
+} from '../entity-state.js';
+import type { EntityMerger } from '../entity-merger.js';
+import type { AddedTargets } from './added-targets-loader.js';
+import { loadRecordOf } from './load-recorder.js';
+import { areComplete, groupsOf, readTargets, relationOf, type Relation } from './relation-reader.js';
+import type { ChangedRowFinder } from './changed-row-finder.js';
+
+export class CollectionRefresh {
+  /** Per loaded collection, whether the caller has chosen its items with a condition. */
+  readonly isChosen = new Map<Collection<object>, boolean>();
+  /** The collections that may lack another writer's items, because their load can't be repeated. */
+  readonly incomplete = new Set<Collection<object>>();
+  readonly gains: AddedTargets[] = [];
+
+  /** @param hasChanged - whether another writer has changed or deleted the row of an item */
+  constructor(
+    private readonly em: EntityManager,
+    private readonly merge: EntityMerger,
+    private readonly hasChanged: (item: object) => boolean,
+    private readonly quietly: <T>(work: () => T) => T,
+  ) {}
+
+  async refresh(rows: ChangedRowFinder): Promise<void> {
+    const { em, quietly } = this;
+    const collections = quietly(() => [...rows.found.keys()].flatMap(collectionsOf));
+    for (const collection of collections) this.isChosen.set(collection, false);
+    for (const group of groupsOf(collections.map(({ owner, property }) => relationOf(owner, property)))) {
+      if (await areComplete(em, group, (item) => (this.hasChanged(item) ? undefined : rows.found.get(item))))
+        continue;
+      await readTargets(em, group, rows.found);
+      const unmatched = await this.unmatchedOf(group, rows);
+      quietly(() => group.forEach((relation, index) => this.takeItems(relation, unmatched[index])));
+    }
+  }
+
+  /**
+   * Per collection, the items that stay though the condition of its load doesn't find them. The request itself has added or changed
+   * those, and the database still has them in the relation.
+   */
+  private async unmatchedOf(
+    group: readonly Relation[],
+    rows: ChangedRowFinder,
+  ): Promise<readonly (readonly object[])[]> {
+    const [{ property }] = group;
+    const unmatched = this.quietly(() =>
+      group.map(({ owner, twins, load }) => {
+        const [now, atLoad] = [
+          new Set(twins.map(rowKeyOf)),
+          new Set(loadRecordOf(owner, property.name)?.found),
+        ];
+        const collection = Reflect.get(owner, property.name) as Collection<object>;
+        // Another writer has changed a column that its object lacks, or another row that the condition names.
+        const isChangedUnseen = (item: object): boolean =>
+          atLoad.has(item) &&
+          !flushed.has(item) &&
+          (load.where !== undefined || unloadedPropertiesOf(item).length > 0);
+        return [...knownItemsOf(collection)].filter(
+          (item) =>
+            !now.has(rowKeyOf(item)) && isManaged(item) && !this.hasChanged(item) && !isChangedUnseen(item),
+        );
+      }),
+    );
+    const load = { hint: { field: property.name }, filters: false };
+    const whole = group.map((relation) => ({ ...relation, load }));
+    const pointsAt = (owner: object, item: object): boolean =>
+      rows.found.has(item) && targetOf(Reflect.get(item, property.mappedBy)) === owner;
+    if (group.every(({ owner }, index) => unmatched[index].every((item) => pointsAt(owner, item))))
+      return unmatched;
+    await readTargets(this.em, whole, rows.found);
+    const linked = whole.map(({ twins }) => new Set(twins.map(rowKeyOf)));
+    return unmatched.map((items, index) => items.filter((item) => linked[index].has(rowKeyOf(item))));
+  }
+
+  private takeItems(relation: Relation, unmatched: readonly object[]): void {
+    const { owner, property, load, twins } = relation;
+    const collection = Reflect.get(owner, property.name) as Collection<object>;
+    const known = knownItemsOf(collection);
+    const { limit = Infinity, offset = 0 } = load.hint;
+    const mayGain = load.isUnknown !== true && limit === Infinity && offset === 0;
+    const found = twins.map((twin) => this.merge.ownOf(twin));
+    const lacksItems = found.slice(offset, offset + limit).some((item) => !known.has(item));
+    this.isChosen.set(collection, !mayGain || load.where !== undefined);
+    // The caller has overwritten it without a read, so no stored item counts.
+    if (collection.getSnapshot() === undefined) return;
+    if (lacksItems && !mayGain) this.incomplete.add(collection);
+    const stored = mayGain
+      ? found.map((item, index) => (item === twins[index] ? this.referenceTo(item) : item))
+      : found.filter((item) => known.has(item));
+    const targets = stored.filter((item) => !known.has(item));
+    const isOrdered =
+      (load.orderBy ??
+        load.hint.orderBy ??
+        property.orderBy ??
+        Reflect.get(property.targetMeta ?? {}, 'orderBy')) !== undefined || property.fixedOrder === true;
+    const mayMove =
+      isOrdered &&
+      (targets.length > 0 ||
+        (property.fixedOrder === true && mayGain && load.filters !== false && !collection.isDirty()) ||
+        stored.some((item) => this.hasChanged(item)));
+    if (
+      targets.length === 0 &&
+      !mayMove &&
+      !collection.isDirty() &&
+      stored.length + unmatched.length === known.size
+    )
+      return;
+    if (targets.length > 0)
+      this.gains.push({ relation, targets, model: [...known].find((item) => !isNew(item)) });
+    this.merge.takeItems(collection, [...stored, ...unmatched], mayMove);
+  }
+
+  /**
+   * Returns a function that takes out what later loads have added. MikroORM adds each entity that it loads to the other side of its
+   * relations, without regard to the condition of that collection. What a parallel task has added stays.
+   */
+  save(): (merge: EntityMerger) => void {
+    const saved = [...this.isChosen.keys()].map((collection) => ({
+      collection,
+      items: new Set(collection.getItems(false)),
+      snapshot: [...(collection.getSnapshot() ?? [])],
+      isDirty: collection.isDirty(),
+    }));
+    return (merge) => {
+      for (const { collection, items, snapshot, isDirty } of saved) {
+        const isAsSaved = (): boolean =>
+          collection.getItems(false).length === items.size &&
+          collection.getItems(false).every((item) => items.has(item));
+        if (isAsSaved()) continue;
+        merge.takeItems(collection, String(collection.property.kind) === '1:m' ? [...items] : snapshot);
+        if (isAsSaved()) fillCollection(collection, [...items], snapshot, isDirty);
+      }
+    };
+  }
+
+  private referenceTo(twin: object): object {
+    return this.em.getReference<object>(nameOf(metaOf(twin)), wrap(twin, true).getPrimaryKey() as never, {
+      schema: schemaOf(twin),
+    });
+  }
+}
+
+/** With those whose removal is not flushed yet. The snapshot of a one-to-many collection is not kept up to date. */
+function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
+  const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);
+  return new Set([...collection.getItems(false), ...removed]);
+}

@@ -1,0 +1,238 @@
+/**
+ * The caller may have loaded entities before the lock. After the fence, this updates them with what other writers have stored since. **An
+ * object whose row is equal is left alone.**
+ *
+ * 1. Read the rows, and compare them by value (`rows.ts`).
+ * 2. Set the properties that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
+ * 3. Give each loaded collection the items that its condition finds now (`collection-refresh.ts`).
+ * 4. Load the entities that are new in a relation (`added-targets-loader.ts`), and run `onLoad` for the rows that have changed.
+ *
+ * If the method relies on a value that can't be brought up to date, it gets an error (`outdated-value-guard.ts`).
+ */
+import { EventType, Utils, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import { loadedNamesOf, metaOf } from '../../private-members.js';
+import { hasCheckedVersion, recordNewerVersion } from '../optimistic-lock-versions.js';
+import {
+  changedKeysOf,
+  isLoaded,
+  isNew,
+  ownerOf,
+  propertiesOf,
+  storedValuesOf,
+  targetOf,
+  targetsOf,
+  versionsOf,
+  writeProperty,
+} from '../entity-state.js';
+import { loadAddedTargets, type AddedTargets } from './added-targets-loader.js';
+import { CollectionRefresh } from './collection-refresh.js';
+import { loadRecordOf } from './load-recorder.js';
+import { EntityMerger } from '../entity-merger.js';
+import { recordReplaced, OutdatedValues } from './outdated-value-guard.js';
+import { groupsOf, readTargets, relationOf, type Relation } from './relation-reader.js';
+import { ChangedRowFinder, type ChangedRow } from './changed-row-finder.js';
+import { SavedProperty } from '../entity-snapshot.js';
+
+export class EntityRefresh {
+  /** The entities whose rows were deleted. */
+  readonly gone = new Set<object>();
+  /** The entities whose rows another writer has changed, with the properties that they have got. */
+  readonly overtaken = new Map<object, readonly SavedProperty[]>();
+  readonly outdated: OutdatedValues;
+  readonly items: CollectionRefresh;
+  /** The changed entities that the active filters leave out. */
+  private hidden: readonly object[] = [];
+  /** Values that only the method gets, before and after the refresh. */
+  private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
+  private readonly gains: AddedTargets[] = [];
+  private readonly merge: EntityMerger;
+
+  /**
+   * @param em - that of the call, with the entities of its caller
+   * @param quietly - runs the library's own uses of the entities
+   */
+  constructor(
+    private readonly em: EntityManager,
+    private readonly isRemoved: (entity: object) => boolean,
+    private readonly quietly: <T>(work: () => T) => T,
+  ) {
+    this.outdated = new OutdatedValues(em);
+    this.merge = new EntityMerger(em, isRemoved);
+    this.items = new CollectionRefresh(
+      em,
+      this.merge,
+      (item) => this.gone.has(item) || this.overtaken.has(item),
+      quietly,
+    );
+  }
+
+  async run(all: readonly object[]): Promise<void> {
+    const { em, quietly } = this;
+    const entities = all.filter((entity) => isLoaded(entity) && !isNew(entity));
+    const rows = quietly(() => new ChangedRowFinder(em, entities));
+    await rows.read();
+    for (const entity of entities) if (!rows.found.has(entity)) quietly(() => this.forget(entity));
+    const changes = await this.withoutFiltered(
+      quietly(() => rows.changes()),
+      rows,
+    );
+    quietly(() => changes.forEach((change) => this.takeRow(change)));
+    if (changes.length > 0) await this.emptyHidden(rows);
+
+    await this.items.refresh(rows);
+    const gains = [...this.gains, ...this.items.gains];
+    if (gains.length > 0) {
+      const dropAdded = quietly(() => this.items.save());
+      await loadAddedTargets(em, gains);
+      quietly(() => dropAdded(new EntityMerger(em, this.isRemoved)));
+    }
+    this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
+    // A read by id then queries the database, which applies the filters.
+    for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
+    for (const [entity, taken] of this.overtaken) await this.runOnLoad(entity, taken);
+  }
+
+  private async runOnLoad(entity: object, taken: readonly SavedProperty[]): Promise<void> {
+    const { em, quietly } = this;
+    if (!em.getEventManager().hasListeners(EventType.onLoad, metaOf(entity))) return;
+    // A hook that decodes a value in place must not decode it twice.
+    const isOld = (each: EntityProperty): boolean =>
+      each.persist !== false &&
+      !each.mappedBy &&
+      !each.pivotTable &&
+      !taken.some(({ property }) => property === each);
+    const old = propertiesOf(entity)
+      .filter(isOld)
+      .map((each) => new SavedProperty(entity, each));
+    await em.getEventManager().dispatchEvent(EventType.onLoad, { entity, meta: metaOf(entity), em });
+    for (const each of old)
+      if (!each.isEmpty && each.hasChanged && !each.wasSynced) quietly(() => each.restore());
+  }
+
+  /** Empties each optional relation whose target another writer has hidden from the filters of its load, as by a soft delete. */
+  private async emptyHidden(rows: ChangedRowFinder): Promise<void> {
+    const relations: Relation[] = [];
+    for (const entity of rows.found.keys()) {
+      for (const property of metaOf(entity).relations) {
+        const record = property.nullable === true ? loadRecordOf(entity, property.name) : undefined;
+        const target =
+          record?.load.hint.filter === true ? targetOf(Reflect.get(entity, property.name)) : undefined;
+        if (target && this.overtaken.has(target) && record?.found?.[0] === target)
+          relations.push(relationOf(entity, property));
+      }
+    }
+    for (const group of groupsOf(relations)) {
+      const [{ property, load }] = group;
+      const targets = group.map(({ owner }) => targetsOf(owner, property.name));
+      const hidden = new Set(
+        await rows.hiddenOf([...new Set(targets.flat())], load.filters, load.period?.em),
+      );
+      for (const { owner } of group.filter((_, index) => hidden.has(targets[index][0])))
+        this.quietly(() => setEmpty(owner, property));
+    }
+  }
+
+  /** A row that is gone reads as null, and a change to it throws. */
+  private forget(entity: object): void {
+    const unit = this.em.getUnitOfWork(false);
+    unit.getIdentityMap().delete(entity);
+    unit.getPersistStack().delete(entity);
+    this.gone.add(entity);
+    this.outdated.freeze(entity, 'deleted');
+  }
+
+  /** A filter empties a relation in the object, though the row has the key. Such a relation stays empty, or becomes so. */
+  private async withoutFiltered(
+    changes: readonly ChangedRow[],
+    rows: ChangedRowFinder,
+  ): Promise<readonly ChangedRow[]> {
+    const byEntity = new Map(changes.map((change) => [change.entity, change]));
+    const relations = changes.flatMap(({ entity, columns, twin }) =>
+      columns
+        .filter(({ name }) => loadRecordOf(entity, name) && targetOf(Reflect.get(twin, name)))
+        .map((column) => relationOf(entity, column)),
+    );
+    for (const group of groupsOf(relations)) await readTargets(this.em, group, rows.found);
+    for (const { owner, property } of relations.filter(({ twins }) => twins.length === 0)) {
+      const change = byEntity.get(owner) as ChangedRow;
+      if (targetsOf(owner, property.name).length === 0) {
+        byEntity.set(owner, { ...change, columns: change.columns.filter((each) => each !== property) });
+      } else if (property.nullable === true) {
+        setEmpty(change.twin, property);
+      }
+    }
+    return [...byEntity.values()].filter(({ columns }) => columns.length > 0);
+  }
+
+  private takeRow({ entity, columns, twin }: ChangedRow): void {
+    const { merge } = this;
+    const pending = changedKeysOf(this.em, entity);
+    const clashes = columns.map(({ name }) => name).filter((key) => pending.includes(key));
+    const names = columns
+      .filter(({ name }) => !clashes.includes(name))
+      .map(({ name }) => ownerOf(entity, name));
+    const isVersion = (name: string): boolean => versionsOf(entity).includes(name);
+    // With its old version, the flush of the caller's changes fails as it must.
+    const keepsVersion = merge.changesOf(entity).length > 0;
+    const checked = hasCheckedVersion(entity) ? metaOf(entity).versionProperty : undefined;
+    if (checked !== undefined) recordNewerVersion(entity, twin);
+    const taken: SavedProperty[] = [];
+    for (const property of propertiesOf(entity)) {
+      const { name } = property;
+      if (!names.includes(name) || name === checked || (keepsVersion && isVersion(name))) continue;
+      const [before, [model]] = [new SavedProperty(entity, property), targetsOf(entity, name)];
+      const inside = relationsInside(entity, property).flatMap((each) =>
+        targetsOf(each.owner, each.property.name)
+          .filter(isLoaded)
+          .map((target) => [each.property, target] as const),
+      );
+      merge.adopt(targetsOf(twin, name));
+      merge.takeValues(entity, twin, [property]);
+      const [after, load] = [new SavedProperty(entity, property), loadRecordOf(entity, name)?.load];
+      taken.push(after);
+      for (const relation of relationsInside(entity, property)) {
+        const loaded = new Map(inside).get(relation.property);
+        if (loaded)
+          this.gains.push({
+            relation,
+            targets: targetsOf(relation.owner, relation.property.name),
+            model: loaded,
+          });
+      }
+      recordReplaced(before);
+      // A new version would defeat the caller's optimistic lock, and an unknown condition may have emptied the relation.
+      if (isVersion(name) || (load?.isUnknown === true && model === undefined))
+        this.lent.push([before, after]);
+      else if (load !== undefined || (model !== undefined && isLoaded(model)))
+        this.gains.push({ relation: relationOf(entity, property), targets: targetsOf(entity, name), model });
+    }
+    this.overtaken.set(entity, taken);
+    if (clashes.length > 0) this.outdated.freeze(entity, 'unflushed', clashes);
+  }
+
+  /** After the commit, the caller gets back what was lent to the method, unless the call has written or checked it. */
+  end(): void {
+    const isChecked = ({ entity, property }: SavedProperty): boolean =>
+      property.version === true && hasCheckedVersion(entity);
+    for (const [before, after] of this.lent) if (!after.hasChanged && !isChecked(after)) before.restore();
+    for (const entity of this.hidden) loadedNamesOf(entity).add(metaOf(entity).primaryKeys[0]);
+  }
+}
+
+/** As MikroORM does for a filtered target: the next flush leaves the key in the row. */
+function setEmpty(entity: object, property: EntityProperty): void {
+  writeProperty(entity, property, null);
+  storedValuesOf(entity)[property.name] = null;
+}
+
+/** The relations of the embeddables in a property. */
+function relationsInside(owner: object, { name, embeddable }: EntityProperty): Relation[] {
+  const parts = Utils.asArray<object>(
+    (embeddable && (Reflect.get(owner, name) as object | null)) ?? [],
+  ).filter((each) => each && metaOf(each));
+  return parts.flatMap((part) =>
+    propertiesOf(part).flatMap((each) =>
+      targetOf(Reflect.get(part, each.name)) ? relationOf(part, each) : relationsInside(part, each),
+    ),
+  );
+}

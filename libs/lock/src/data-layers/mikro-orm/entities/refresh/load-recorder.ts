@@ -1,0 +1,321 @@
+/**
+ * Records how each relation was loaded. If a collection lacks a row, another writer may have added the row, or the caller's condition may
+ * have left it out. Only that condition can tell which. `../../patches.ts` reports each load, and `relation-reader.ts` repeats it.
+ *
+ * A collection is reloaded with the options of its first load, such as a filter, `populateWhere` or `schema`, though not every filter can
+ * be applied again. If a query builder's `orderBy()` has sorted it, new rows go to the end.
+ *
+ * A load can't be repeated if it had a limit, raw SQL on MikroORM 6, or a query builder whose join is filtered, grouped or goes through a
+ * subquery. Reading that collection throws a `LockConfigurationError`, except by `order.items[0]` and `order.items.getItems(false)`.
+ */
+import { isDeepStrictEqual } from 'node:util';
+import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import {
+  hasFixedSchema,
+  IS_VERSION_6,
+  managerOf,
+  metaOf,
+  schemaOf,
+  type Hint,
+} from '../../private-members.js';
+import { groupBy, isCollection, isLoaded, targetsOf } from '../entity-state.js';
+
+/** The columns that a load has chosen. */
+export interface Columns {
+  readonly fields?: readonly string[];
+  readonly exclude?: readonly string[];
+}
+
+/** Options of `em.populate()`. Conditions and names begin at the owner of the relation. */
+export interface LoadOptions extends Columns {
+  readonly where?: unknown;
+  readonly populateFilter?: unknown;
+  readonly orderBy?: unknown;
+  readonly filters?: unknown;
+  readonly schema?: string;
+  readonly refresh?: boolean;
+}
+
+export interface Load extends LoadOptions {
+  readonly hint: Hint;
+  /** Whether it had a condition that can't be repeated. */
+  readonly isUnknown?: boolean;
+  readonly isJoined?: boolean;
+  readonly period?: FilterPeriod;
+}
+
+/** The time in which the filters of an entity manager stay the same. At its end, it gets a fork that keeps them. */
+interface FilterPeriod {
+  em?: EntityManager;
+}
+
+interface LoadRecord {
+  readonly load: Load;
+  /** The entities that the load has found. MikroORM adds others later, without regard to the condition. */
+  found?: readonly object[];
+}
+
+/** Per collection, or else per entity, by the name of the relation. */
+const loadRecords = new WeakMap<object, Map<string, LoadRecord>>();
+const periods = new WeakMap<EntityManager, FilterPeriod>();
+/** Per entity, what a load by its reference has requested, if its own columns don't show that. */
+const requestedColumns = new WeakMap<object, Columns>();
+/** Per entity with a fixed schema, the first schema that a query for it has named. */
+const namedSchemas = new WeakMap<object, string>();
+
+export function recordSchema(entities: readonly object[], { schema }: LoadOptions = {}): undefined {
+  if (schema === undefined) return;
+  for (const entity of entities)
+    if (Utils.isEntity(entity) && hasFixedSchema(metaOf(entity)) && !namedSchemas.has(entity))
+      namedSchemas.set(entity, schema);
+}
+
+export function namedSchemaOf(entity: object): string | undefined {
+  return namedSchemas.get(entity);
+}
+
+export function loadRecordOf(entity: object, name: string): LoadRecord | undefined {
+  return loadRecords.get(holderOf(entity, name))?.get(name);
+}
+
+/** Returns a function that gives a collection the load records that this collection has now. */
+export function saveLoadRecords(collection: Collection<object>): (to: Collection<object>) => void {
+  const saved = [...(loadRecords.get(collection) ?? [])];
+  return (to) => void loadRecords.set(to, new Map(saved));
+}
+
+function holderOf(entity: object, name: string): object {
+  const value: unknown = Reflect.get(entity, name);
+  return isCollection(value) ? value : entity;
+}
+
+function recordLoad(entity: object, name: string, load: Load): LoadRecord {
+  const [holder, made] = [holderOf(entity, name), { load }];
+  loadRecords.getOrInsertComputed(holder, () => new Map<string, LoadRecord>()).set(name, made);
+  return made;
+}
+
+function loadOf(entity: object, hint: Hint, options: LoadOptions): Load {
+  const em = managerOf(entity)?.getContext(false);
+  if (em !== undefined && !periods.has(em)) periods.set(em, {});
+  let isUnknown = false;
+  const partOf = (value: unknown): unknown => {
+    let isRaw = false;
+    // MikroORM 6 forgets the SQL behind such a key after the query.
+    const copy = copyCondition(
+      partFor(value, hint.field.split(':')[0]),
+      (key) => (isRaw ||= key.startsWith('[raw]')),
+    );
+    isUnknown ||= isRaw && value !== options.orderBy;
+    return isRaw ? undefined : copy;
+  };
+  const [where, orderBy] = [options.where, options.orderBy].map(partOf);
+  const populateFilter = IS_VERSION_6 ? undefined : partOf(options.populateFilter);
+  const { fields, exclude, filters } = options;
+  return {
+    hint,
+    where,
+    populateFilter,
+    orderBy,
+    fields,
+    exclude,
+    isUnknown,
+    schema: options.schema ?? schemaOf(entity) ?? em?.schema,
+    filters: copyCondition(filters),
+    period: em && periods.get(em),
+  };
+}
+
+/** The part of a condition or an order that concerns one relation. Undefined if there is no such part. */
+export function partFor(value: unknown, relation: string): unknown {
+  if (Array.isArray(value)) {
+    const parts = value.map((each) => partFor(each, relation));
+    return parts.some(Boolean) ? parts.map((each) => each ?? {}) : undefined;
+  }
+  if (!Utils.isPlainObject<Record<string, unknown>>(value)) return undefined;
+  const parts = [
+    [relation, Utils.asArray(value[relation]).every(isBlank) ? undefined : value[relation]],
+    ...['$and', '$or'].map((key) => [key, partFor(value[key], relation)]),
+  ].filter(([, part]) => part !== undefined);
+  return parts.length === 0 ? undefined : Object.fromEntries(parts);
+}
+
+/** Whether a condition is empty. Symbols count as keys, because MikroORM 7 stores raw SQL under a symbol. */
+export function isBlank(condition: unknown): boolean {
+  return (
+    condition === undefined || (Utils.isPlainObject(condition) && Reflect.ownKeys(condition).length === 0)
+  );
+}
+
+/**
+ * Copies a condition, because both the application and MikroORM may change it in place. Its values, such as entities, stay the same
+ * objects.
+ */
+export function copyCondition<T>(
+  value: T,
+  onKey?: (key: string) => unknown,
+  seen?: Map<unknown, unknown>,
+): T {
+  if (!Array.isArray(value) && !Utils.isPlainObject(value)) return value;
+  // The arguments of a filter may be circular.
+  if (seen?.has(value) === true) return seen.get(value) as T;
+  const copy: object = Array.isArray(value) ? [...(value as unknown[])] : { ...value };
+  const copies = (seen ?? new Map<unknown, unknown>()).set(value, copy);
+  for (const [key, each] of Object.entries(copy)) {
+    onKey?.(key);
+    Reflect.set(copy, key, copyCondition(each, onKey, copies));
+  }
+  return copy as T;
+}
+
+export function recordPopulate(
+  entities: readonly object[],
+  hint: Hint,
+  options: LoadOptions,
+): (() => void) | undefined {
+  if (entities.length === 0) return undefined;
+  const [name, ref] = hint.field.split(':') as [string, string?];
+  const load = loadOf(entities[0], hint, options);
+  const joined = { ...load, isJoined: true };
+  const made = new Map<LoadRecord, object>();
+  for (const entity of entities) {
+    const value: unknown = Reflect.get(entity, name);
+    const earlier = loadRecordOf(entity, name)?.load;
+    const isFirst = earlier === undefined;
+    if (!isCollection(value)) {
+      // The filters of an earlier load may have emptied the relation.
+      const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
+      if (isFirst || ref === undefined) made.set(recordLoad(entity, name, latest), entity);
+    } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
+      made.set(recordLoad(entity, name, load), entity);
+    } else if (isFirst) {
+      // MikroORM skips a loaded collection. One without a load record comes from the join of this query.
+      made.set(recordLoad(entity, name, joined), entity);
+    }
+  }
+  return () =>
+    made.forEach((entity, each) => {
+      each.found = targetsOf(entity, name);
+      recordSchema(each.found, load);
+    });
+}
+
+export function recordCollectionLoad(
+  collection: Collection<object>,
+  options: LoadOptions & Pick<Hint, 'limit' | 'offset'> & { readonly populate?: unknown } = {},
+): () => void {
+  const {
+    owner,
+    property: { name },
+  } = collection;
+  const { where, orderBy, filters, limit, offset, populate, schema } = options;
+  const hint = { field: name, children: hintsOf(populate), limit, offset };
+  const [fields, exclude] = [options.fields, options.exclude].map((paths) =>
+    paths?.map((path) => `${name}.${path}`),
+  );
+  const load = loadOf(owner, hint, {
+    where: { [name]: where },
+    orderBy: { [name]: orderBy },
+    schema,
+    filters,
+    fields,
+    exclude,
+  });
+  const before = loadRecordOf(owner, name);
+  return () => void (loadRecordOf(owner, name) === before && recordLoad(owner, name, load));
+}
+
+export function recordRefresh(
+  entity: object,
+  options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
+): () => void {
+  const { fields, exclude, filters, schema } = options;
+  // A path in `fields` populates the relations on its way.
+  const implied = fields?.flatMap((path) => /^.+(?=\.)/.exec(path) ?? []);
+  const hints = hintsOf([...Utils.asArray(options.populate), ...(implied ?? [])]);
+  const describe = (hint: Hint, path: string): Load => {
+    const above = path.split('.').slice(0, -1);
+    const where = above.reduce(
+      (part, name): unknown => Reflect.get(Object(part), name),
+      options.populateWhere,
+    );
+    return loadOf(entity, hint, {
+      ...above.reduce<Columns>(columnsBelow, { fields, exclude }),
+      filters,
+      schema,
+      where,
+    });
+  };
+  return () => recordHintTree([entity], hints, describe);
+}
+
+/** The columns that a load has chosen for the targets of a relation. */
+export function columnsBelow(columns: Columns, relation: string): Columns {
+  const [fields, exclude] = [columns.fields, columns.exclude].map((paths = []) =>
+    paths
+      .filter((path) => String(path).startsWith(`${relation}.`))
+      .map((path) => path.slice(relation.length + 1)),
+  );
+  return fields.length > 0 ? { fields } : { exclude };
+}
+
+/**
+ * Records which columns a load by reference requests. An entity that was loaded before has more columns than this load requests. If two
+ * loads differ, the entity's own columns count.
+ */
+export function recordTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
+  const columns = isLoaded(target) ? { fields, exclude } : {};
+  requestedColumns.set(
+    target,
+    isDeepStrictEqual(requestedColumns.get(target) ?? columns, columns) ? columns : {},
+  );
+}
+
+export function requestedColumnsOf(target: object): Columns | undefined {
+  return requestedColumns.get(target);
+}
+
+/** Whether each row has exactly one target in a relation. */
+export function isRequired({ kind, owner, nullable }: EntityProperty): boolean {
+  return (String(kind) === 'm:1' || (String(kind) === '1:1' && owner)) && nullable !== true;
+}
+
+/**
+ * Records a load for each relation in a tree of populate hints.
+ *
+ * @param describe - gets each hint with its path, such as `books.tag`
+ */
+export function recordHintTree(
+  entities: readonly object[],
+  hints: readonly Hint[],
+  describe: (hint: Hint, path: string) => Load,
+  prefix = '',
+): void {
+  for (const hint of hints) {
+    const [name] = hint.field.split(':');
+    const load = describe(hint, prefix + name);
+    for (const entity of entities) recordLoad(entity, name, load);
+    const targets = new Set(entities.flatMap((entity) => targetsOf(entity, name)));
+    recordSchema([...targets], load);
+    recordHintTree([...targets], hint.children ?? [], describe, `${prefix}${name}.`);
+  }
+}
+
+function hintsOf(populate: unknown): Hint[] {
+  const paths = Utils.asArray(populate).filter((each) => typeof each === 'string');
+  const split = paths.map((path) => path.split(/\.(.+)/));
+  return groupBy(split, ([field]) => field).map((group) => ({
+    field: group[0][0],
+    children: hintsOf(group.map(([, rest]) => rest)),
+  }));
+}
+
+/**
+ * Call this before the filters of an entity manager change. It keeps a fork with the old filters, so that earlier loads can be repeated.
+ */
+export function keepFilters(changed: EntityManager): undefined {
+  const em = changed.getContext(false);
+  const period = periods.get(em);
+  if (period !== undefined) period.em = em.fork();
+  periods.delete(em);
+}

@@ -1,0 +1,115 @@
+/**
+ * Guards the values that the refresh could not bring up to date, such as an entity whose row was deleted. Code that relies on such a value
+ * gets an error, because it would otherwise lose a write silently.
+ */
+import type { Collection, EntityManager } from '@mikro-orm/core';
+import { LockConfigurationError } from '../../../../contracts/lock-error.js';
+import { metaOf, type Data } from '../../private-members.js';
+import { guardReads } from '../property-use-tracker.js';
+import { dataOf, differences, ownerOf } from '../entity-state.js';
+import { loadRecordOf } from './load-recorder.js';
+import type { SavedProperty } from '../entity-snapshot.js';
+
+/** What follows the name of the property in each error. */
+const REASONS = {
+  deleted:
+    'was changed by the locked method, but that row was deleted before the lock, so nothing was stored. Read the entity by its id ' +
+    'inside the method, and handle a missing one.',
+  unflushed:
+    'was changed before the lock without a flush, by another writer, and by the locked method. An update would be lost, so nothing ' +
+    'was stored. Make the first change inside the locked method, too.',
+  readBeside:
+    'was changed by the locked method after a parallel query of the request had given it another value, which may be older. Nothing ' +
+    'was stored. Await one after the other.',
+  replaced:
+    "got a new object in a locked call, because another writer had changed it. A change to the old object can't be stored, so the " +
+    'flush was refused. Pass the entity, and read that property inside the locked method or after it.',
+  otherClass:
+    "has changed in the row of a loaded entity, and an object can't change its class, so the method did not run. Call em.clear() " +
+    'or use a new request context, and read the entity again.',
+  incomplete:
+    "lacks rows that the database has. Another writer may have added them, but the collection's limit, raw SQL or query builder " +
+    "can't be repeated. Load it inside the locked method, for example with init({ where }), or pass its items as an array.",
+} as const;
+
+type Reason = keyof typeof REASONS;
+
+export function outdatedValueError(entity: object, name: string, reason: Reason): Error {
+  return new LockConfigurationError(`${metaOf(entity).className}.${name} ${REASONS[reason]}`);
+}
+
+/** The outdated values of one call, which its method must not change. */
+export class OutdatedValues {
+  /** What the method must not change, with the values of the last flush. */
+  private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
+
+  constructor(private readonly em: EntityManager) {}
+
+  /** @param keys - the default is the whole entity */
+  freeze(entity: object, reason: Reason, keys?: readonly string[]): void {
+    this.frozen.push({ entity, reason, keys, data: dataOf(this.em, entity) });
+  }
+
+  /** @throws {LockConfigurationError} the method has changed a frozen value. */
+  check(): void {
+    for (const { entity, reason, keys, data } of this.frozen) {
+      const key = differences(this.em, entity, data, dataOf(this.em, entity)).find(
+        (each) => keys?.includes(each) ?? true,
+      );
+      if (key !== undefined) throw outdatedValueError(entity, ownerOf(entity, key), reason);
+    }
+  }
+
+  /** What a flush or parallel code has changed is no change of the method. The default is all frozen values. */
+  accept(only?: SavedProperty): void {
+    for (const frozen of this.frozen) {
+      const isMeant = !only || (only.entity === frozen.entity && frozen.keys?.includes(only.property.name));
+      if (isMeant) frozen.data = dataOf(this.em, frozen.entity);
+    }
+  }
+}
+
+/** Makes the method's reads of these collections throw, until the method loads them again. Returns the functions that remove the guards. */
+export function guardIncomplete(
+  collections: Iterable<Collection<object>>,
+  isMethod: () => boolean,
+): (() => void)[] {
+  return [...collections].map((collection) => {
+    const {
+      owner,
+      property: { name },
+    } = collection;
+    const record = loadRecordOf(owner, name);
+    return guardReads(collection, () => {
+      if (isMethod() && loadRecordOf(owner, name) === record)
+        throw outdatedValueError(owner, name, 'incomplete');
+    });
+  });
+}
+
+/** The objects that a refresh has taken out of each entity, such as those of JSON. Code may hold them beyond the call. */
+const replaced = new WeakMap<object, readonly SavedProperty[]>();
+/** Until then, a flush pays nothing. */
+let hasReplaced = false;
+
+export function recordReplaced(before: SavedProperty): void {
+  if (!before.isReplacedObject) return;
+  replaced.set(before.entity, [...(replaced.get(before.entity) ?? []), before]);
+  hasReplaced = true;
+}
+
+/** Call this after a rollback has given the entity its old objects again. Those objects no longer count as replaced. */
+export function forgetRestored(entity: object): void {
+  const left = replaced.get(entity)?.filter((each) => each.isReplacedObject);
+  if (left !== undefined) replaced.set(entity, left);
+}
+
+/** @throws {LockConfigurationError} code has changed an object that its entity no longer has. */
+export function checkReplaced(entities: Iterable<object>): void {
+  for (const entity of hasReplaced ? entities : []) {
+    const changed = replaced.get(entity)?.find((each) => each.hasChangedInside);
+    if (changed === undefined) continue;
+    changed.restoreInside();
+    throw outdatedValueError(entity, changed.property.name, 'replaced');
+  }
+}

@@ -1,0 +1,66 @@
+/**
+ * MikroORM's `populate` skips a collection that is loaded. So a method that finds an entity by its id would get the items that its caller
+ * has chosen with `populateWhere`, and its own `populateWhere` would have no effect. In these two cases, the entity gets another
+ * collection until the method ends. MikroORM has no hook for a read, so this wraps the loader of the call's own entity manager.
+ */
+import { Utils, type Collection, type EntityManager } from '@mikro-orm/core';
+import { loaderOf } from '../../private-members.js';
+import { isPartial, newCollection, writeProperty } from '../entity-state.js';
+import { partFor } from './load-recorder.js';
+
+/** The options with which MikroORM populates the result of a query. */
+interface LoadOptions {
+  readonly where?: unknown;
+  readonly orderBy?: unknown;
+  /** Set by `find()` and `findOne()`, and not by `populate()`. */
+  readonly ignoreLazyScalarProperties?: boolean;
+}
+
+export class OwnCollections {
+  /** The caller's collections by their owner, until they are set aside. */
+  private readonly owned = new Map<object, Set<Collection<object>>>();
+  /** Those that are set aside. */
+  private readonly replaced: Collection<object>[] = [];
+  private isOver = false;
+
+  /** @param isChosen - per loaded collection of the caller, whether a condition has chosen its items */
+  constructor(
+    em: EntityManager,
+    private readonly isChosen: ReadonlyMap<Collection<object>, boolean>,
+    quietly: (work: () => void) => void,
+  ) {
+    for (const each of isChosen.keys())
+      this.owned.set(each.owner, new Set(this.owned.get(each.owner)).add(each));
+    const loader = loaderOf(em);
+    const populate = loader.populate.bind(loader);
+    loader.populate = (kind, entities, hints, options) => {
+      if (!this.isOver) quietly(() => this.setAside(entities, Utils.asArray<unknown>(hints), options));
+      return populate(kind, entities, hints, options);
+    };
+  }
+
+  private setAside(entities: readonly object[], hints: readonly unknown[], options: LoadOptions): void {
+    const fields = hints.map((hint) => (hint as { readonly field?: string }).field ?? '');
+    const chosen = fields.filter((field) => partFor([options.where, options.orderBy], field));
+    for (const collection of entities.flatMap((entity) => [...(this.owned.get(entity) ?? [])])) {
+      const { owner, property } = collection;
+      const isWanted =
+        options.ignoreLazyScalarProperties === true &&
+        (fields.includes(property.name) || isPartial(collection));
+      const isInTheWay =
+        chosen.includes(property.name) || (isWanted && this.isChosen.get(collection) === true);
+      if (!isInTheWay || collection.isDirty()) continue;
+      this.owned.get(owner)?.delete(collection);
+      this.replaced.push(collection);
+      // A joined query has made a new one already.
+      if (Reflect.get(owner, property.name) === collection) newCollection(owner, property);
+    }
+  }
+
+  /** Gives the entities the collections of the caller back, and returns those. They lack what the method has changed. */
+  putBack(): readonly Collection<object>[] {
+    this.isOver = true;
+    for (const collection of this.replaced) writeProperty(collection.owner, collection.property, collection);
+    return this.replaced;
+  }
+}

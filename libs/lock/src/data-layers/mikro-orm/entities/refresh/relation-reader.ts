@@ -1,0 +1,167 @@
+/** Queries which entities a relation has now, with the condition of the relation's original load (`load-recorder.ts`). */
+import { DriverException, type EntityManager, type EntityProperty } from '@mikro-orm/core';
+import {
+  IS_VERSION_6,
+  loaderOf,
+  metaOf,
+  nameOf,
+  schemaOf,
+  type Data,
+  type Hint,
+} from '../../private-members.js';
+import { groupBy, isLoaded, targetKeysOf, targetsOf, unloadedPropertiesOf } from '../entity-state.js';
+import { copyCondition, isBlank, isRequired, loadRecordOf, type Load } from './load-recorder.js';
+import { chunksOf, keyOf, readerOf, twinOf } from './changed-row-finder.js';
+import { schemaOfRelation } from './schema-resolver.js';
+
+/** One relation of one entity. */
+export interface Relation {
+  readonly owner: object;
+  readonly property: EntityProperty;
+  readonly schema: string | undefined;
+  load: Load;
+  /** What the database has, as twins with their keys. Set by {@link readTargets}. */
+  twins: readonly object[];
+}
+
+/** A relation without a load record was never loaded, such as the collection of an entity that the request has created. */
+export function relationOf(owner: object, property: EntityProperty): Relation {
+  return {
+    owner,
+    property,
+    schema: schemaOfRelation(owner, property.name),
+    load: loadRecordOf(owner, property.name)?.load ?? PLAIN,
+    twins: [],
+  };
+}
+
+const PLAIN: Load = { hint: { field: '' } };
+
+/** Whether the load of a relation has requested more than the keys of its targets. */
+export function isPopulated({ load }: Relation): boolean {
+  return load !== PLAIN && !load.hint.field.endsWith(':ref');
+}
+
+/** A join reads some conditions otherwise than the loader. In MikroORM 6, it also leaves out the subclasses of a concrete class. */
+function needsJoin({ load, property }: Relation): boolean {
+  const isNarrowed = IS_VERSION_6 && property.targetMeta?.discriminatorValue !== undefined;
+  return load.isJoined === true && (load.where !== undefined || isNarrowed);
+}
+
+/** Relations that one query can read. */
+export function groupsOf(relations: readonly Relation[]): Relation[][] {
+  const conditionOf = (relation: Relation): unknown => {
+    const { load } = relation;
+    const parts = [load.where, load.populateFilter, load.orderBy, load.filters, load.hint.orderBy];
+    return parts.every(isBlank) && !needsJoin(relation) ? load.period?.em : load;
+  };
+  return groupBy(relations, ({ owner }) => metaOf(owner))
+    .flatMap((group) =>
+      groupBy(group, ({ owner, property, schema }) => `${property.name} ${schemaOf(owner)} ${schema}`),
+    )
+    .flatMap((group) => groupBy(group, conditionOf))
+    .flatMap(chunksOf);
+}
+
+/** @param group - one of {@link groupsOf} */
+export async function readTargets(
+  em: EntityManager,
+  group: readonly Relation[],
+  rows: ReadonlyMap<object, Data>,
+): Promise<void> {
+  const [{ owner: first, property, load, schema = em.schema }] = group;
+  const { name, targetMeta } = property;
+  const reader = readerOf(em, load.period?.em);
+  const keys = [...metaOf(first).primaryKeys, ...targetKeysOf(first), name];
+  const owners = group.map(({ owner }) =>
+    twinOf(reader, owner, Object.fromEntries(keys.map((key) => [key, rows.get(owner)?.[key]]))),
+  );
+  // A filter on the target of a required relation hides the row, too.
+  const columns = (targetMeta?.props ?? []).filter(
+    (each) =>
+      each.primary ||
+      (isRequired(each) && !each.embedded) ||
+      each.name === Reflect.get(property, 'targetKey') ||
+      (each.name === property.mappedBy && !property.pivotTable),
+  );
+  const { where, filters, populateFilter, hint } = load;
+  const orderBy = hint.orderBy === undefined ? load.orderBy : { [name]: hint.orderBy };
+  const options = {
+    filters,
+    populateFilter,
+    orderBy,
+    where,
+    schema,
+  };
+  try {
+    // A join misses an owner that a filter hides, and the loader then serves that owner.
+    if (needsJoin(group[0])) {
+      const paths = pathsOf([{ ...hint, field: name }]);
+      const joined = {
+        filters,
+        populateFilter,
+        populate: paths,
+        populateWhere: where,
+        populateOrderBy: orderBy,
+      };
+      await reader.find<object>(nameOf(metaOf(first)), owners, {
+        ...copyCondition(joined),
+        strategy: 'joined',
+        disableIdentityMap: false,
+        schema: schemaOf(first) ?? schema,
+      } as never);
+    }
+    const fields = columns.map((each) => `${name}.${each.name}`);
+    await loaderOf(reader).populate(
+      nameOf(metaOf(first)),
+      owners,
+      [{ field: name }] as never,
+      { ...copyCondition(options), fields, lookup: false, populateWhere: 'all' } as never,
+    );
+  } catch (error) {
+    // A filter throws without its arguments.
+    if (error instanceof DriverException || filters === false) throw error;
+    for (const relation of group) relation.load = { hint, filters: false, isUnknown: true };
+    return readTargets(em, group, rows);
+  }
+  group.forEach((relation, index) => (relation.twins = targetsOf(owners[index], name).filter(isLoaded)));
+}
+
+/** Below this, a count saves less than its round trip may cost. */
+const MIN_ITEMS_TO_COUNT = 100;
+
+/**
+ * Whether a count proves that one-to-many collections have all their rows. That saves making a twin per item.
+ *
+ * @param rowOf - the row of an item, if it is unchanged
+ */
+export async function areComplete(
+  em: EntityManager,
+  group: readonly Relation[],
+  rowOf: (item: object) => Data | undefined,
+): Promise<boolean> {
+  const [{ property }] = group;
+  const { name, kind, mappedBy, targetMeta } = property;
+  const items = group.map(({ owner }) => targetsOf(owner, name));
+  const all = items.flat();
+  if (
+    String(kind) !== '1:m' ||
+    !targetMeta ||
+    all.length < MIN_ITEMS_TO_COUNT ||
+    unloadedPropertiesOf(all[0]).length > 0
+  )
+    return false;
+  const keys = group.map(({ owner }) => keyOf(owner));
+  if (!items.every((each, index) => each.every((item) => rowOf(item)?.[mappedBy] === keys[index])))
+    return false;
+  const options = { ctx: em.getTransactionContext<object>(), schema: schemaOf(all[0]) };
+  return (
+    (await em.getDriver().count(nameOf(targetMeta), { [mappedBy]: { $in: keys } }, options)) === all.length
+  );
+}
+
+export function pathsOf(hints: readonly Hint[] = []): string[] {
+  return hints
+    .filter(({ field, filter }) => !(filter && field.endsWith(':ref')))
+    .flatMap(({ field, children }) => [field, ...pathsOf(children).map((path) => `${field}.${path}`)]);
+}

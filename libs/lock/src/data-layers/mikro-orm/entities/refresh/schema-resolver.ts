@@ -1,0 +1,31 @@
+/**
+ * Chooses the database schema for each query of the refresh, in applications with a schema per tenant. An entity of a tenant's schema knows
+ * that schema. A shared entity has a fixed one, so only its loads tell in which schema the targets of its relations are. Undefined stands
+ * for the schema of the entity manager.
+ */
+import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
+import { targetsOf } from '../entity-state.js';
+import { namedSchemaOf, loadRecordOf } from './load-recorder.js';
+
+export function schemaOfRelation(owner: object, name: string): string | undefined {
+  return knownSchemaOf(owner, name) ?? namedSchemaOf(owner);
+}
+
+/** The schema in which to read an entity's row, including the keys of its to-one relations. */
+export function schemaOfRow(entity: object): string | undefined {
+  if (!hasFixedSchema(metaOf(entity))) return schemaOf(entity);
+  const relations = metaOf(entity).relations.filter(
+    ({ kind, targetMeta }) => ['m:1', '1:1'].includes(kind) && targetMeta && !hasFixedSchema(targetMeta),
+  );
+  return relations.map(({ name }) => knownSchemaOf(entity, name)).find(Boolean) ?? namedSchemaOf(entity);
+}
+
+function knownSchemaOf(owner: object, name: string): string | undefined {
+  const record = loadRecordOf(owner, name);
+  const [first] = record?.found ?? [];
+  return (
+    (first && schemaOf(first)) ??
+    record?.load.schema ??
+    [owner, ...targetsOf(owner, name)].map(schemaOf).find(Boolean)
+  );
+}

@@ -1,0 +1,115 @@
+/**
+ * Makes a call or a flush wait for entities that another call or flush is using. The wait lasts as long as the other one takes, unless the
+ * two may be waiting for each other.
+ */
+import { setImmediate, setTimeout } from 'node:timers/promises';
+import type { EntityManager } from '@mikro-orm/core';
+import { Logger } from '../../../utils/logger.js';
+import { callsAround } from '../../../core/call/holding-call.js';
+import { currentFrame, type Wait } from '../../../core/call-tree/frames.js';
+import { isInCycle, MAX_STANDSTILL_MS, noteWait, standstillOf } from '../../../core/call-tree/wait-graph.js';
+import { TABLE_NAME } from '../lock-table.schema.js';
+import { isBeingFlushed, metaOf } from '../private-members.js';
+import type { CallEntities } from './call-entities.js';
+import { isWriting } from './flush-tracker.js';
+
+/** Read at load, so that the fake timers of a test don't stop a call. */
+const [nextTick, pause] = [setImmediate, setTimeout];
+
+/**
+ * Resolves to true when the holder has ended, and to false if it may be waiting for the running code:
+ *
+ * - It wants a key that the running code holds.
+ * - It has used half of its `waitTime` for another key, whose holder may want one of ours. Only a call gives up then, because it can
+ *   go on alone.
+ * - Its query waits for a row that the transaction of `em` has locked.
+ *
+ * Nothing shows that its method awaits a promise of the waiter, so a long wait gets a warning.
+ */
+export async function waitForCall(
+  { node, ended }: CallEntities,
+  waiter: 'call' | 'flush',
+  em: EntityManager,
+): Promise<boolean> {
+  const held = callsAround().flatMap(({ holds, isHolding }) =>
+    isHolding ? holds.map(({ granted }) => granted.key) : [],
+  );
+  const wait: Wait = { blockers: () => (node === undefined ? [] : [node]) };
+  const isStuck = (): boolean => {
+    const now = performance.now();
+    const wanted = [...(node?.waits ?? [])].flatMap(({ atStore }) => atStore ?? []);
+    return (
+      isInCycle(wait) ||
+      wanted.some(({ key }) => held.includes(key)) ||
+      (waiter === 'call' && wanted.some(({ askedAt, waitTime }) => now - askedAt > waitTime / 2))
+    );
+  };
+  const forget = noteWait(currentFrame(), wait);
+  const startedAt = performance.now();
+  let [hasEnded, hasWarned, wake] = [false, false, (): void => undefined];
+  void ended.promise.then(() => ((hasEnded = true), wake()));
+  const timer = setInterval(() => wake(), CHECK_INTERVAL_MS);
+  try {
+    for (let checks = 1; ; checks += 1) {
+      if (!hasEnded) await new Promise<void>((resolve) => (wake = resolve));
+      if (hasEnded || isStuck()) return hasEnded;
+      const isInQuery = (node?.runningSteps ?? 0) > 0;
+      if (isInQuery && checks % CHECKS_PER_QUESTION === 0 && (await blocksLockedCall(em))) return hasEnded;
+      if (hasWarned || standstillOf(wait, startedAt) < MAX_STANDSTILL_MS) continue;
+      hasWarned = true;
+      new Logger('DistributedLock').warn(
+        `A ${waiter} waits for ${node?.label ?? 'a locked call'}, which has the entities of the same request and has sent no query for ` +
+          `${MAX_STANDSTILL_MS / 1_000} s. If that method awaits the ${waiter}, neither ends: start the ${waiter} inside the method, or after it.`,
+      );
+    }
+  } finally {
+    clearInterval(timer);
+    forget();
+  }
+}
+
+const CHECK_INTERVAL_MS = 50;
+/** One question per second, as in PostgreSQL's own search for deadlocks. */
+const CHECKS_PER_QUESTION = 20;
+
+/** Whether a session with a fence waits for the transaction of `em`. MySQL and MariaDB end such a wait by `innodb_lock_wait_timeout`. */
+async function blocksLockedCall(em: EntityManager): Promise<boolean> {
+  const tx = em.getTransactionContext<object>();
+  if (tx === undefined || em.getPlatform().getDefaultSchemaName() === undefined) return false;
+  const sql = `WITH RECURSIVE blocked (pid) AS (
+      SELECT pg_backend_pid() UNION
+      SELECT l.pid FROM pg_locks l, blocked b WHERE NOT l.granted AND b.pid = ANY (pg_blocking_pids(l.pid))
+    ) SELECT 1 FROM blocked JOIN pg_locks USING (pid) WHERE pid <> pg_backend_pid() AND relation = to_regclass('${TABLE_NAME}')`;
+  return ((await em.getConnection('write').execute(sql, [], 'all', tx)) as unknown[]).length > 0;
+}
+
+/**
+ * Waits for the running flushes of these entities, because MikroORM leaves an entity out of a second flush meanwhile. A failed flush has
+ * no event, so this function polls. Resolves to false in a hook of such a flush.
+ *
+ * @param mayBlock - whether the running code has a transaction, whose rows the flush may wait for. Then it gives up after 30 seconds.
+ */
+export async function waitForFlushes(
+  em: EntityManager,
+  entities: readonly object[],
+  mayBlock: boolean,
+): Promise<boolean> {
+  const unit = em.getUnitOfWork(false);
+  const isFlushing = (): boolean => isWriting(unit) || entities.some(isBeingFlushed);
+  // A flush that has just passed its `beforeFlush` shows only after that.
+  await nextTick();
+  if (!isFlushing()) return true;
+  if (isInsideFlush(em, entities[0])) return false;
+  while (!mayBlock && isWriting(unit)) await pause(2);
+  // An entity also keeps that flag for ever if its load has thrown.
+  const startedAt = performance.now();
+  while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
+  return !isFlushing();
+}
+
+/** MikroORM never flushes by itself inside a flush. That is its only public sign of one. */
+function isInsideFlush(em: EntityManager, entity: object): boolean {
+  const unit = em.fork().getUnitOfWork(false);
+  unit.persist(entity, undefined, { cascade: false });
+  return !unit.shouldAutoFlush(metaOf(entity));
+}

@@ -1,0 +1,76 @@
+/**
+ * Some extensions for row-level security set the tenant only outside a transaction, so a transactional call switches them off. Without
+ * `onBegin`, the library refuses a query that shows all three signs:
+ *
+ * 1. An extension has read its `__internalParams`, which show the transaction.
+ * 2. No statement has changed a setting before it, in its savepoint or further out.
+ * 3. A table has row-level security. The database is queried once per client.
+ */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { settingsOf } from '../../sql/postgres/local-settings.js';
+import { rowsOf } from '../../sql/response-rows.js';
+import { internalFrame } from '../../transactions/state/internal-statement-context.js';
+import type { LayerLink } from '../../transactions/layers/layer-link.js';
+import type { Level } from '../../transactions/state/transaction-level.js';
+import { rawQueryOf, withQueryCallbacks, type Client, type Request } from './private-members.js';
+
+export class TenantWatch {
+  /** Undefined until the database has responded. */
+  private isSecured: boolean | undefined;
+  private readonly levelsWithSetting = new WeakSet<Level>();
+
+  /** The client and the request to send. The request then shows whether an extension has read its `__internalParams`. */
+  observe(link: LayerLink, self: Client, request: Request): readonly [Client, Request] {
+    if (!this.watches(link)) return [self, request];
+    const internals = { wereRead: false };
+    const get = (call: object, name: string | symbol): unknown => {
+      internals.wereRead ||= name === '__internalParams';
+      return Reflect.get(call, name);
+    };
+    const observed = withQueryCallbacks(self, (callbacks) =>
+      callbacks.map((callback) => (call) => callback(new Proxy<typeof call>(call, { get }))),
+    );
+    return [observed, observed === self ? request : { ...request, internals }];
+  }
+
+  /** Looks at a request that has passed its extensions, and has the connection. The request must wait for the result. */
+  check(link: LayerLink, request: Request): Promise<void> | undefined {
+    // The fence changes a setting, too.
+    if (!this.watches(link) || internalFrame() !== undefined) return undefined;
+    const { newestLevel } = link.transaction;
+    if (request.model === undefined) {
+      const { sql, values } = rawQueryOf(request);
+      if (MAY_SET.test(sql) && settingsOf(sql, values).length > 0) this.levelsWithSetting.add(newestLevel);
+    }
+    if (request.internals?.wereRead !== true) return undefined;
+    for (let level: Level | undefined = newestLevel; level !== undefined; level = level.enclosing)
+      if (this.levelsWithSetting.has(level)) return undefined;
+    return this.queryRowSecurity(link);
+  }
+
+  private watches({ lockedFamily: lockedIn, begunBy, onBegin }: LayerLink): boolean {
+    return this.isSecured !== false && lockedIn === 'postgres' && begunBy === 'lock' && onBegin === undefined;
+  }
+
+  private async queryRowSecurity(link: LayerLink): Promise<void> {
+    // If the transaction is broken, the request reports that.
+    this.isSecured ??= await link.send(FIND_SECURED_TABLE).then(
+      (response) => rowsOf(response).length > 0,
+      () => undefined,
+    );
+    if (this.isSecured === true) throw new LockConfigurationError(TENANT_SKIPPED);
+  }
+}
+
+/** Spares other statements the parser. */
+const MAY_SET = /set_config|(?:^|;)\s*SET\b/i;
+
+/** Hosts secure tables of their own without a policy, and extensions such as pg_cron have policies. */
+const FIND_SECURED_TABLE =
+  'SELECT 1 AS found FROM pg_catalog.pg_class c JOIN pg_catalog.pg_policy p ON p.polrelid = c.oid WHERE c.relrowsecurity AND NOT EXISTS ' +
+  "(SELECT FROM pg_catalog.pg_depend d WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e') LIMIT 1";
+
+const TENANT_SKIPPED =
+  'A query of a call with transaction: true was refused. It has no tenant or role, though the database has row-level security. A Prisma ' +
+  'extension has read the __internalParams of that query, and may set the tenant only outside a transaction. If so, set the tenant in ' +
+  'prismaTransactions(token, { onBegin }): see docs/guides/tenants.md. If not, onBegin: () => {} allows it.';

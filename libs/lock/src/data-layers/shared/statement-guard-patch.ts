@@ -1,0 +1,23 @@
+import { ownerOf } from '../../utils/provider-proxies.js';
+import { isFirstPatch, wrapMethod, type Method } from '../../utils/wrap-method.js';
+import { sendObserved, type ObservedStatement } from '../../transactions/layers/observed-transaction.js';
+import { sendLazyQueriesOutside } from './lazy-queries-outside-locks.js';
+
+/**
+ * Makes the statements of a client pass the guards. The client's lowest method that sends a statement is wrapped on the class, because no
+ * hook sees the statements of all the client's copies and transactions.
+ *
+ * @param sample - an object that has that method
+ */
+export function guardClass<Self, Args extends unknown[]>(
+  sample: object,
+  method: string,
+  describe: (self: Self, args: Args, native: Method) => ObservedStatement,
+): void {
+  const owner = ownerOf(Reflect.getPrototypeOf(sample), method);
+  sendLazyQueriesOutside();
+  if (owner === undefined || !isFirstPatch(owner, `guards of ${method}`)) return;
+  wrapMethod(owner, method, (send, args: Args, self: Self, native) =>
+    sendObserved(describe(self, args, native), () => send(...args) as Promise<unknown>),
+  );
+}

@@ -1,0 +1,80 @@
+/**
+ * Warns when a locked method awaits `outsideLocks()`, and a query in there waits for a row that the method's own transaction has locked.
+ * The database sees no deadlock, so both keep waiting.
+ *
+ * This file watches the query, and not the promise of the work in `outsideLocks()`. A listener on that promise would hide an unhandled
+ * rejection, and a derived promise would not be the one that the work has returned. The other ORMs don't show such queries, and get the
+ * warning of `slow-wait-warning.ts` instead.
+ */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { clearInterval, setInterval } from 'node:timers';
+import { Logger } from '../../../utils/logger.js';
+import { processGlobal } from '../../../utils/process-global.js';
+import { LogThrottle } from '../../../utils/log-throttle.js';
+import { holderAround, type Frame } from '../../../core/call-tree/frames.js';
+import { andFinally } from '../../../utils/promises.js';
+import { addContext } from '../../../core/context/ambient-contexts.js';
+import { levelAround, type Transaction } from '../../../transactions/state/transaction.js';
+import { waitsForPool } from '../internals/pool-inspection.js';
+import type { Runner } from '../internals/private-members.js';
+
+/** The locked call whose transaction the running code has left with `outsideLocks()`. */
+interface LeftCall {
+  readonly label: string;
+  /** The reference is weak, because outside work, such as a timer, may outlive the transaction by days. */
+  readonly transaction: WeakRef<Transaction>;
+}
+
+const { leftCalls } = processGlobal('outside-queries', () => ({
+  leftCalls: new AsyncLocalStorage<LeftCall>(),
+  context: addContext({ leave }),
+}));
+
+/** How long a query must wait before the warning. The warning comes late and rarely, because the query may only be slow. */
+const STUCK_MS = 10_000;
+const WARNING_INTERVAL_MS = 600_000;
+
+const POLL_INTERVAL_MS = 1_000;
+
+const warnings = new LogThrottle(WARNING_INTERVAL_MS);
+
+/**
+ * Called by `outsideLocks()`, to remember which call the work has left. The work's reads see only committed rows, so they also miss what
+ * the call's earlier nested transactions have written.
+ */
+function leave<T>(work: () => T, from?: Frame): T {
+  const label = holderAround(from)?.label;
+  const transaction = from && levelAround(undefined, from)?.transaction;
+  // Without a `family`, the library doesn't see the transaction's queries, so it can't know whether the transaction is idle.
+  if (label === undefined || transaction?.isOpen !== true || transaction.link.family === undefined)
+    return work();
+  return leftCalls.run({ label, transaction: new WeakRef(transaction) }, work);
+}
+
+/** Watches a query that has just been sent, if its code has left a transaction that is still open. */
+export function watchIfOutside<T>(runner: Runner, response: Promise<T>): Promise<T> {
+  const left = leftCalls.getStore();
+  if (left?.transaction.deref()?.isOpen !== true) return response;
+  let since = performance.now();
+  const timer = setInterval(() => {
+    const now = performance.now();
+    const transaction = left.transaction.deref();
+    if (transaction?.isOpen !== true) return clearInterval(timer);
+    // Time in the pool's queue doesn't count, because a full pool has its own warning.
+    if (waitsForPool(runner)) since = now;
+    const stillFor = now - Math.max(since, transaction.root.activeAt ?? 0);
+    if (stillFor >= STUCK_MS && !transaction.isBusy && warnings.allows(left.label))
+      warn(left.label, stillFor);
+  }, POLL_INTERVAL_MS).unref();
+  return andFinally(response, () => clearInterval(timer));
+}
+
+function warn(label: string, stillFor: number): void {
+  new Logger('DistributedLock').warn(
+    `${label} has a query in outsideLocks() that has run for ${Math.round(stillFor / 1_000)} s. Unless it is just slow, this is a deadlock: the ` +
+      'query waits for a row that this call has locked, and the call waits for the query. If the method has written that ' +
+      'row, start the query with afterCommit(() => …) instead, or after the locked call if it must also run after a rollback. If it ' +
+      "is the key's own row, which typeormLock() locks even without a write, use a key prefix that is not in its resources, " +
+      "such as 'upload-run:<id>' instead of 'upload:<id>', in every method that takes this lock.",
+  );
+}

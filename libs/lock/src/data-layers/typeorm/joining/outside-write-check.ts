@@ -1,0 +1,117 @@
+/**
+ * Rejects or warns of the writes of a transactional call that would run outside its transaction, either on another connection or after the
+ * transaction's end. The call's rollback would not undo such a write.
+ */
+import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lock-error.js';
+import {
+  currentFrame,
+  holderAround,
+  nodesOf,
+  runInside,
+  type TreeNode,
+} from '../../../core/call-tree/frames.js';
+import { isRead, statementsOf } from '../../../sql/sql-text-analysis.js';
+import { levelAround, type LevelFrame, type Transaction } from '../../../transactions/state/transaction.js';
+import { isJoined, recordOf } from '../internals/data-source-record.js';
+import { runnerBehind, sourceOf, type Manager, type Runner } from '../internals/private-members.js';
+import { isRunnerLink } from '../runners/runner-link.js';
+
+/**
+ * The statements that are rejected outside the call's transaction. Other statements pass, because they may be meant for the runner's own
+ * session, as `SELECT GET_LOCK(…)` and `RESET ROLE` are.
+ */
+const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
+
+/** The methods of a broadcaster that run entity hooks. */
+export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover']
+  .flatMap((event) => [`broadcastBefore${event}Event`, `broadcastAfter${event}Event`])
+  .concat('broadcastLoadEvent');
+
+/**
+ * Runs entity hooks, and marks their async context with the runner of their event. A subscriber may pass `event.manager` to a locked
+ * method. After `insert()` or `update()`, that manager has a runner without a transaction. The mark lets writes through that runner pass
+ * {@link refusalOfOutsideWrite} with only a warning.
+ */
+export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
+  if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return broadcast();
+  const hooks = {
+    kind: 'step' as const,
+    hooksOf: runner,
+    get isOver(): boolean {
+      return runner.isReleased;
+    },
+  };
+  return runner.isTransactionActive ? broadcast() : runInside(hooks, broadcast);
+}
+
+/**
+ * Checks a statement that a transactional call sends on another connection. Returns an error for a write that could have run in the call's
+ * transaction, because its runner is older than the call, or belongs to a copy of the data source. Other writes only get a warning, because
+ * they would miss an ordinary transaction, too.
+ *
+ * @param own - the last transaction of the statement's runner
+ * @param call - the level of the transactional call
+ */
+export function refusalOfOutsideWrite(
+  sql: string,
+  runner: Runner,
+  own: Transaction | undefined,
+  call: LevelFrame,
+): Error | undefined {
+  if (isRead(sql)) return undefined;
+  const record = recordOf(sourceOf(runner));
+  const { link, firstKey: key } = call.transaction;
+  const label = holderAround(currentFrame())?.label ?? 'A locked method';
+  const isRefused =
+    isRunnerLink(link) &&
+    link.source.dataSource.driver === record.dataSource.driver &&
+    !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
+    // A transaction that the application has begun on that runner is allowed, because it has its own rollback.
+    (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
+    statementsOf(sql, link.family).some((each) => WRITE.test(each));
+  if (!isRefused) {
+    // The call's data source remembers the warning, because that of the write may be a copy that lives for only one request, as with
+    // `@avallone-io/rls`.
+    (link.source ?? record).warnOnce(
+      `${label} writes through a data source or query runner outside its transaction, so that write is neither fenced nor rolled ` +
+        'back. Name that data source in the option transaction, or pass that query runner as an argument of the method. ' +
+        'If you mean to write other rows outside, say so with outsideLocks().',
+    );
+    return undefined;
+  }
+  return call.node.refuse(
+    new LockConfigurationError(
+      `${label} writes through a query runner that is outside the lock's transaction, so a rollback would leave that write. ` +
+        "The write was refused. Use an injected repository, or call the method inside that runner's " +
+        'manager.transaction(…). If the write must outlive a rollback, send it in outsideLocks(). If you do use an ' +
+        'injected repository, its provider may wrap the data source in a proxy or copy: provide the data source itself.',
+      { key },
+    ),
+  );
+}
+
+const SAVE_OUTSIDE: TreeNode = { kind: 'step', isOver: false };
+
+/**
+ * Runs a `save()` or `remove()`. If the save runs outside the call's transaction, TypeORM begins a transaction for it. This marks the save,
+ * so that {@link refusalOfOutsideWrite} doesn't take that transaction for one that the application has begun on purpose.
+ */
+export function markingSave<T>(manager: Manager, save: () => T): T {
+  if (levelAround()?.joinsAllQueries !== true) return save();
+  const runner = manager.queryRunner;
+  const begins =
+    runner === undefined
+      ? levelAround(recordOf(sourceOf(manager))) === undefined
+      : !isJoined(runner) && !runner.isTransactionActive;
+  return begins ? runInside(SAVE_OUTSIDE, save) : save();
+}
+
+/** The error of a write through the manager or runner of a transaction that has ended. */
+export function refusalOfLateWrite(transaction: Transaction): Error {
+  if (!transaction.isCommitted) return transaction.refusal();
+  return new LockNotOwnedError(
+    `A write came too late: it uses the manager or query runner of the ${transaction.name}, which has ended. Await ` +
+      'the write inside the locked method. To write after the commit, use an injected repository in afterCommit().',
+    { key: transaction.firstKey },
+  );
+}

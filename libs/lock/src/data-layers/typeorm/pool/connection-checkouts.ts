@@ -1,0 +1,255 @@
+/**
+ * Takes connections from a data source's pool for locked calls, and releases them. `pooled-connection.ts` shows all steps in the life of
+ * such a connection.
+ */
+import { AsyncResource } from 'node:async_hooks';
+import type { EventEmitter } from 'node:events';
+import { clearInterval, setInterval } from 'node:timers';
+import { setImmediate } from 'node:timers/promises';
+import type { QueryRunner } from 'typeorm';
+import { callsAround } from '../../../core/call/holding-call.js';
+import { runAt } from '../../../core/call-tree/frames.js';
+import { errorText, isServerResponse } from '../../../sql/database-errors.js';
+import { startingCall } from '../../../transactions/outside-work-tracker.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import { hasIdleConnection, poolQueueOf, poolSizeOf } from '../internals/pool-inspection.js';
+import {
+  isConnected,
+  loginsOfClosingPool,
+  pgPoolsOf,
+  releaseBypassingWrappers,
+  sourceOf,
+  type Runner,
+  type Source,
+} from '../internals/private-members.js';
+import type { Permit } from './connection-gate.js';
+import { type ConnectionDatabase, PooledConnection } from './pooled-connection.js';
+import { PoolQueuePosition } from './queue-position.js';
+import { PoolReserve } from './pool-reserve.js';
+import type { WaitLimit } from '../internals/wait-limit.js';
+
+/** The real `setImmediate`, saved at load time. If a test's fake timers replaced it, a connection would never be released. */
+const nextImmediate = setImmediate;
+
+/** The reserve of each pool. `typeormLock()` and `typeormTransactions()` share it. */
+const reserves = new WeakMap<DataSourceRecord, PoolReserve>();
+
+/**
+ * Wraps an error that the application's own hook has thrown. The caller gets the `cause` unchanged, instead of an error that says that the
+ * database is unavailable.
+ */
+export class HookFailure extends Error {
+  constructor(cause: unknown) {
+    super(errorText(cause), { cause });
+  }
+}
+
+/** What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its permit. */
+export interface Admission {
+  readonly position: PoolQueuePosition;
+  readonly permit: Permit;
+}
+
+/** Takes connections from the pool of one data source, and releases them. */
+export class Checkouts {
+  /** The runners that the library is using, each with its connection. The connection is undefined while the runner waits for the pool. */
+  private readonly used = new Map<Runner, PooledConnection | undefined>();
+  private readonly reserve: PoolReserve;
+  private poolWatch: NodeJS.Timeout | undefined;
+
+  constructor(
+    private readonly database: ConnectionDatabase,
+    private readonly record: DataSourceRecord,
+  ) {
+    this.reserve = reserves.getOrInsertComputed(
+      record,
+      () => new PoolReserve(() => poolSizeOf(record.dataSource)),
+    );
+  }
+
+  get isIdle(): boolean {
+    return this.used.size === 0;
+  }
+
+  /**
+   * Takes a connection for the library's own statements.
+   *
+   * @throws {LockUnavailableError} no connection came in time. A connection that comes later goes back to the pool.
+   */
+  async forLibraryStatements(wait: WaitLimit, key?: string): Promise<PooledConnection> {
+    const runner = this.record.createLibraryRunner();
+    return await this.connect(runner, wait, key, (usable) => this.release(runner, usable));
+  }
+
+  /**
+   * Takes a connection for the transaction of a call, through all wrappers of the application.
+   *
+   * @throws {LockUnavailableError} no connection came in time.
+   * @throws {HookFailure} a wrapper of `createQueryRunner()` has thrown.
+   */
+  async forCall(wait: WaitLimit, key: string, admission?: Admission): Promise<PooledConnection> {
+    const { record, reserve } = this;
+    const { position: onArrival = PoolQueuePosition.ofRunningCall(record.dataSource), permit } =
+      admission ?? {};
+    const keepsPosition = onArrival !== undefined && (permit !== undefined || this.mayOvertake);
+    const position = keepsPosition ? onArrival : PoolQueuePosition.last(record.dataSource);
+    let isCounted = false;
+    const admitNext = (): void => {
+      if (isCounted) reserve.leave();
+      isCounted = false;
+      permit?.leave();
+    };
+    let offered: Runner, runner: Runner;
+    try {
+      if (!reserve.tryEnter()) await reserve.enter(wait, this.maxReserveWait(wait), onArrival?.arrivedAt);
+      isCounted = true;
+      offered = record.createOwnRunner();
+      runner = isNewRunnerOf(record.dataSource, offered) ? offered : record.createLibraryRunner();
+    } catch (error) {
+      admitNext();
+      wait.throwIfAborted();
+      throw new HookFailure(error);
+    }
+    const context = new AsyncResource('DistributedLockConnection');
+    const release = (usable: Promise<unknown> | undefined): Promise<void> =>
+      context.runInAsyncScope(() => this.release(runner, usable, admitNext));
+    const connection = await this.connect(runner, wait, key, release, position);
+    connection.call = { context, permit, hasOtherRunners: runner !== offered };
+    permit?.markConnected();
+    return connection;
+  }
+
+  /**
+   * Whether a call that holds a lock in another store, such as Redis, may move ahead in the pool's queue. Such calls may do so only while
+   * they use at most half of the pool, so that a backlog of hot keys can't starve later queries.
+   */
+  private get mayOvertake(): boolean {
+    if (this.used.size > MAX_OVERTAKING_CALLS) return false;
+    let connections = 1;
+    for (const connection of this.used.values()) if (connection !== undefined) connections += 1;
+    return connections <= poolSizeOf(this.record.dataSource) / 2;
+  }
+
+  /**
+   * How many milliseconds the running call may wait in the `PoolReserve`. The call may already hold a lock in another store, whose
+   * `holdAtMost` keeps running during that wait. Work that a call with a connection has started doesn't wait at all.
+   */
+  private maxReserveWait(wait: WaitLimit): number {
+    if (startingCall(this.record.pool) !== undefined) return 0;
+    const shares = callsAround().map(({ options }) => (options.holdAtMost ?? Infinity) * MAX_SHARE_OF_HOLD);
+    return Math.min(wait.leftToReachDatabase, ...shares);
+  }
+
+  private async connect(
+    runner: Runner,
+    wait: WaitLimit,
+    key: string | undefined,
+    release: (usable: Promise<unknown> | undefined) => Promise<void>,
+    position?: PoolQueuePosition,
+  ): Promise<PooledConnection> {
+    const { database } = this;
+    ignoreCheckoutErrors(this.record.dataSource);
+    this.used.set(runner, undefined);
+    this.poolWatch ??= this.watchPool();
+    let connecting: Promise<unknown> | undefined;
+    try {
+      connecting = Promise.resolve(position?.take(() => runner.connect()) ?? runner.connect());
+      const connected = await wait.until(connecting, wait.leftToReachDatabase);
+      const connection = new PooledConnection(database, runner as unknown as QueryRunner, connected, release);
+      this.used.set(runner, connection);
+      return connection;
+    } catch (error) {
+      // The runner is released even after a failure, because a wrapper of `connect()` may throw after it has got the connection.
+      void release(connecting?.catch(() => undefined));
+      wait.throwIfAborted();
+      // If the server itself has rejected the login, the advice would mislead. The server is running, and if it is full, a larger pool
+      // would only make that worse.
+      const advice = isServerResponse(error)
+        ? ''
+        : " Check that the database is running, and that the data source's poolSize is large enough.";
+      const reason = `no connection to ${database.dialect.database} (${errorText(error)}).${advice}`;
+      throw database.unavailable(reason, key, error);
+    }
+  }
+
+  /**
+   * Releases a runner, once the promise `usable` says that the pool can take the connection. Never rejects, because the transaction is
+   * over.
+   *
+   * @param admitNext - lets the next call request a connection. If the pool is overloaded, that call must be in the pool's queue before
+   *   this release, so that it can get this connection.
+   */
+  private async release(runner: Runner, usable?: Promise<unknown>, admitNext?: () => void): Promise<void> {
+    if (usable !== undefined) await usable;
+    const { dataSource } = this.record;
+    if (admitNext !== undefined && (poolQueueOf(dataSource)?.length ?? 0) > 0) {
+      if (!hasIdleConnection(dataSource)) admitNext();
+      // If `pg` has idle connections, it serves its queue in the next tick. A release now would serve the queue sooner, and the pool's
+      // listeners would then run in this call's async context.
+      await nextImmediate();
+    }
+    try {
+      await runAt(undefined, () => runner.release());
+    } catch {
+      // The application's wrapper of `release()` has thrown. The connection may still have its tenant, so it is ended. The pool must still
+      // be told, or it would lose that connection for good.
+      await releaseBypassingWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
+    }
+    this.used.delete(runner);
+    admitNext?.();
+  }
+
+  /**
+   * Starts a timer that ends the lock's connections if they keep the pool from closing. While the server hangs, they would do so for ever.
+   * This polls, because TypeORM has no hook for `destroy()`, and Nest may destroy the data source before it closes the strategy.
+   */
+  private watchPool(): NodeJS.Timeout {
+    let wasClosing = false;
+    return setInterval(() => {
+      if (this.isIdle || !this.database.dataSource.isInitialized) {
+        clearInterval(this.poolWatch);
+        this.poolWatch = undefined;
+        return;
+      }
+      const logins = loginsOfClosingPool(this.record.dataSource);
+      if (wasClosing && logins !== undefined) {
+        for (const socket of logins) socket?.destroy();
+        for (const connection of this.used.values()) connection?.destroy('its data source was destroyed');
+      }
+      wasClosing = logins !== undefined;
+    }, POOL_WATCH_MS).unref();
+  }
+}
+
+const POOL_WATCH_MS = 200;
+
+/** A call waits in the `PoolReserve` for at most this share of its `holdAtMost`. */
+const MAX_SHARE_OF_HOLD = 0.1;
+
+/** Above this many calls, no call moves ahead in the pool's queue. Each move rebuilds that queue, which would take quadratic time. */
+const MAX_OVERTAKING_CALLS = 500;
+
+/**
+ * Whether the application's wrapper of `createQueryRunner()` has returned a fresh runner. A wrapper may instead return a runner that the
+ * call must not commit, such as the one runner that a test rolls back at its end.
+ */
+function isNewRunnerOf(source: Source, runner: Runner): boolean {
+  return sourceOf(runner) === source && !runner.isTransactionActive && !isConnected(runner);
+}
+
+/**
+ * Keeps the process alive when the server ends a new connection at the moment of its checkout.
+ *
+ * `pg-pool` removes its own `error` listener from a connection that it hands out, and TypeORM adds one a microtask later. One packet can
+ * bring both the login and the end of the connection. No listener exists at that moment, so Node would end the process.
+ * `mysql2` itself listens for the first error of a pooled connection.
+ */
+function ignoreCheckoutErrors(source: Source): void {
+  for (const pool of pgPoolsOf(source)) {
+    if (!pool.listeners('connect').includes(ignoreErrors)) pool.on('connect', ignoreErrors);
+  }
+}
+
+function ignoreErrors(connection: EventEmitter): void {
+  connection.on('error', () => undefined);
+}

@@ -1,0 +1,72 @@
+import { runStartedBy } from '../../../transactions/outside-work-tracker.js';
+import type { ConnectedCall } from '../../../transactions/state/pool-monitor.js';
+import type { DataSourceRecord } from '../internals/data-source-record.js';
+import type { Runner } from '../internals/private-members.js';
+import type { PooledConnection } from './pooled-connection.js';
+
+/**
+ * Keeps a call's connection between the end of its transaction and its release. End hooks, such as a subscriber's `afterTransactionCommit`,
+ * still use the connection in that time, for example to reset its tenant.
+ */
+export class EndedConnection {
+  /** How many queries and transactions of subscribers are using the connection. */
+  private loans = 0;
+  private areHooksOver = false;
+  private isUnclean = false;
+
+  /** @param onRelease - called just before the connection goes back to the pool */
+  constructor(
+    private readonly connection: PooledConnection,
+    private readonly call: ConnectedCall,
+    source: DataSourceRecord,
+    private readonly onRelease: () => void,
+  ) {
+    // An end hook may need a second connection while the pool is full. This connection is then given up: at once if locked calls fill the
+    // pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead of released, because the hook
+    // may not have reset it yet.
+    call.giveUpConnection = () => {
+      if (this.loans > 0) return;
+      source.warnOnce(CONNECTION_GIVEN_UP_WARNING);
+      connection.destroy('an end hook needed its place in the pool');
+    };
+  }
+
+  /** The runner that has the connection. Undefined once the hooks are over, or the connection has ended. */
+  get runner(): Runner | undefined {
+    const { runner, endReason } = this.connection;
+    return this.areHooksOver || endReason !== undefined ? undefined : (runner as unknown as Runner);
+  }
+
+  runHooks(hooks: () => Promise<void>): Promise<void> {
+    return runStartedBy([this.call], hooks);
+  }
+
+  /** Lends the runner to a subscriber. The connection is kept until {@link takeBack}, even if the subscriber doesn't await its work. */
+  lend(): Runner | undefined {
+    const { runner } = this;
+    if (runner !== undefined) this.loans += 1;
+    return runner;
+  }
+
+  /** Ends a loan of {@link lend}. Returns false if the runner is not the one of this connection. */
+  takeBack(runner: object): boolean {
+    if (runner !== this.connection.runner) return false;
+    this.loans -= 1;
+    if (this.areHooksOver) void this.release();
+    return true;
+  }
+
+  /** Called when the hooks are over. An unclean connection is ended, because it may still have a tenant or another setting. */
+  release(isUnclean = false): Promise<void> | undefined {
+    this.areHooksOver = true;
+    this.isUnclean ||= isUnclean;
+    if (this.loans > 0) return undefined;
+    this.onRelease();
+    if (this.isUnclean) this.connection.destroy('its session was not reset');
+    return this.connection.returnToPool();
+  }
+}
+
+const CONNECTION_GIVEN_UP_WARNING =
+  "A subscriber needed a second connection after a locked call's transaction, and the pool was full. Its own connection was closed, so " +
+  "its later queries lack that session's settings, such as a tenant. Send its queries through event.manager, or enlarge the pool.";

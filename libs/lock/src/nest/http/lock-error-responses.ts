@@ -1,0 +1,146 @@
+/**
+ * Maps each lock error to an HTTP status, a message for the client and a log level, and reads the `http` option that adjusts the statuses.
+ */
+import { checkKnownOptions, type OptionNames } from '../../contracts/options/unknown-option-check.js';
+import {
+  BROKEN_TRANSACTION,
+  ENDING_STATEMENT,
+  isCausedByQuery,
+  UNCONFIRMED_COMMIT,
+  LockBusyError,
+  LockConfigurationError,
+  LockLostError,
+  type LockError,
+  type LockErrorCode,
+} from '../../contracts/lock-error.js';
+import { parseSettings, type Settings } from '../../contracts/options/text-settings.js';
+
+/**
+ * The HTTP answers to errors of locks: `LockModule.forRoot({ http })`.
+ *
+ * @publicApi
+ */
+export interface LockHttpOptions {
+  /**
+   * The status when other calls held the lock for the whole `waitTime`.
+   *
+   * @defaultValue 423
+   */
+  readonly busy?: number;
+  /**
+   * The status when the lock was lost while the handler ran. The answer says whether its transaction was rolled back.
+   *
+   * @defaultValue 409
+   */
+  readonly lost?: number;
+  /**
+   * The status when no lock can be taken, because the store can't be reached or the server is shutting down.
+   *
+   * @defaultValue 503
+   */
+  readonly unavailable?: number;
+  /**
+   * The header `Retry-After` of answers about busy and unavailable locks, in seconds. A grace period can raise it.
+   *
+   * @defaultValue 1
+   */
+  readonly retryAfter?: number;
+}
+
+/** What the client gets for a lock error, and at which level the server logs the error. */
+export interface LockErrorResponse {
+  readonly status: number;
+  readonly message: string;
+  /** In seconds. */
+  readonly retryAfter: number | undefined;
+  /** Undefined for errors that are not logged. */
+  readonly level: LogLevel | undefined;
+}
+
+export type LogLevel = 'warn' | 'error';
+
+type ResponseTemplate = readonly [
+  status: 'busy' | 'lost' | 'unavailable' | number,
+  message: string,
+  level?: LogLevel | undefined,
+];
+const INTERNAL: ResponseTemplate = [500, 'Internal server error', 'error'];
+
+/** The client gets fixed messages, because an error's own message would reveal keys, hosts and holders. */
+const RESPONSES: Readonly<Record<LockErrorCode, ResponseTemplate>> = {
+  LOCK_BUSY: ['busy', 'Another request holds the lock. Try again later.'],
+  LOCK_LOST: ['lost', 'The lock was lost, and the work may be done. Check before you try again.', 'warn'],
+  LOCK_STALE: ['lost', 'A later request has written already. Nothing was written.'],
+  LOCK_TARGET_NOT_FOUND: [404, 'Not found.'],
+  LOCK_UNAVAILABLE: ['unavailable', 'No lock can be taken right now. Try again later.', 'error'],
+  LOCK_SHUTDOWN: ['unavailable', 'The server is shutting down. Try again later.', 'warn'],
+  LOCK_KEY: INTERNAL,
+  LOCK_CONFIGURATION: INTERNAL,
+  LOCK_NOT_OWNED: INTERNAL,
+};
+
+export function errorResponseOf(error: LockError, options: LockHttpOptions): LockErrorResponse {
+  const { busy = 423, lost = 409, unavailable = 503, retryAfter = 1 } = options;
+  const [status, message, level] = RESPONSES[error.code];
+  const response: LockErrorResponse = {
+    status: typeof status === 'number' ? status : { busy, lost, unavailable }[status],
+    message,
+    retryAfter: status === 'busy' || status === 'unavailable' ? retryAfter : undefined,
+    level,
+  };
+  if (error instanceof LockLostError) return { ...response, message: messageOfLoss(error) ?? message };
+  if (!(error instanceof LockBusyError) || error.remainingGracePeriod === undefined) return response;
+  const seconds = Math.max(retryAfter, Math.ceil(error.remainingGracePeriod / 1_000));
+  const restarted = `The lock store has just restarted or lost its data. Try again in ${seconds} s.`;
+  return { ...response, message: restarted, retryAfter: seconds };
+}
+
+/**
+ * A `LockLostError` can also mean that the transaction broke, and not the lock. These are the prefixes of its `reason`, with their
+ * messages.
+ */
+const CAUSES = [
+  [BROKEN_TRANSACTION, 'The connection to the database failed'],
+  [UNCONFIRMED_COMMIT, 'The database did not confirm the commit'],
+  [ENDING_STATEMENT, 'A statement ended the transaction early'],
+] as const;
+
+/** A more precise message for a `LockLostError`. Undefined if the usual message in `RESPONSES` fits. */
+function messageOfLoss({ reason, isRolledBack }: LockLostError): string | undefined {
+  const [, cause] = CAUSES.find(([start]) => String(reason).startsWith(start)) ?? [];
+  if (cause !== undefined)
+    return `${cause}, and ${isRolledBack ? 'the transaction was rolled back.' : 'the work may be done. Check before you try again.'}`;
+  if (!isCausedByQuery(reason))
+    return isRolledBack ? 'The lock was lost, and its transaction was rolled back.' : undefined;
+  return isRolledBack
+    ? 'A query failed, and the transaction was rolled back.'
+    : 'A query failed, and the work may be done in part. Check before you try again.';
+}
+
+const OPTIONS: OptionNames<LockHttpOptions> = {
+  busy: true,
+  lost: true,
+  unavailable: true,
+  retryAfter: true,
+};
+
+/** @throws {LockConfigurationError} an option is unknown or out of its range. */
+export function readHttpOptions(settings: Settings<LockHttpOptions>, where: string): LockHttpOptions {
+  checkKnownOptions(where, settings, OPTIONS, '');
+  const options = parseSettings<LockHttpOptions>(settings, {
+    busy: 'number',
+    lost: 'number',
+    unavailable: 'number',
+    retryAfter: 'seconds',
+  });
+  for (const [name, value] of Object.entries(options) as [string, unknown][]) {
+    if (value === undefined) continue;
+    const status = name !== 'retryAfter';
+    const [least, most] = status ? [400, 599] : [0, Infinity];
+    if (Number.isInteger(value) && Number(value) >= least && Number(value) <= most) continue;
+    throw new LockConfigurationError(
+      `${where}: ${name} must be ${status ? 'an HTTP status from 400 to 599' : 'a whole number of seconds'}, got ${JSON.stringify(value)}.`,
+    );
+  }
+  return options;
+}

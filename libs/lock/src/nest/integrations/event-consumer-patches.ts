@@ -1,0 +1,75 @@
+/**
+ * Two patches for applications that have locked event handlers. An application without such a handler gets neither patch. The patches
+ * belong to no ORM, so the option `integrations` doesn't switch them off.
+ *
+ * | what                                    | why                                                                            |
+ * | --------------------------------------- | ------------------------------------------------------------------------------ |
+ * | `close` of each microservice's server   | No hook tells when a consumer closes, and a user's transport has no `status`   |
+ * | a locked gateway hook or queue listener | A decorator above the lock makes a new promise, which the emitter never catches |
+ *
+ * `event-emitter-patches.ts` and `../queues` wrap the emitters and queues among the providers.
+ */
+import { MetadataScanner, type ModulesContainer } from '@nestjs/core';
+import type { Observable } from 'rxjs';
+import { wrapMethod } from '../../utils/wrap-method.js';
+import { copyFunctionMetadata } from '../../core/decorators/method-wrapping.js';
+import { eventSourceOf, withoutCrash } from '../../core/features/events/event-handlers.js';
+import { guardedMethods } from '../setup/locked-method-setup.js';
+import { methodsOf } from '../setup/provider-discovery.js';
+import { wrappersOf } from '../setup/provider-discovery.js';
+
+type Method = (this: unknown, ...args: unknown[]) => unknown;
+
+/**
+ * Calls the listener with the server of each microservice, including those that are created later. An older Nest doesn't list its servers.
+ */
+export function onEachServer(modules: ModulesContainer, listener: (server: { close: Method }) => void): void {
+  const registry = modules as { getRpcTargetRegistry?(): Observable<{ close: Method }> };
+  registry.getRpcTargetRegistry?.().subscribe(listener);
+}
+
+/** Tells the shutdown whether the application still fetches events from a message broker. */
+export class ConsumerTracker {
+  private readonly isOpen = new Map<object, boolean>();
+  private hasHandler = false;
+
+  /** Whether a server may still deliver events. An older Nest doesn't list its servers, but closes them last, so they count as open. */
+  get isAnyOpen(): boolean {
+    return this.hasHandler && (this.isOpen.size === 0 || [...this.isOpen.values()].includes(true));
+  }
+
+  watch(modules: ModulesContainer): void {
+    const scanner = new MetadataScanner();
+    this.hasHandler = [...modules.values()]
+      .flatMap(({ controllers }) => [...controllers.values()])
+      .map(({ metatype }) => (metatype?.prototype ?? {}) as object)
+      .some((prototype) =>
+        scanner.getAllMethodNames(prototype).some((name) => eventSourceOf(prototype, name) === 'broker'),
+      );
+    if (!this.hasHandler) return;
+    onEachServer(modules, (server) => {
+      this.isOpen.set(server, true);
+      wrapMethod(server, 'close', (close, args) => (this.isOpen.set(server, false), close(...args)));
+    });
+  }
+}
+
+/**
+ * Wraps locked gateway hooks and queue listeners, whose emitters never catch a rejected promise, so that a lock error can't crash the
+ * process. Must be called before Nest binds the gateways, which happens before `onModuleInit`.
+ */
+export function guardUncaughtHandlers(modules: ModulesContainer): void {
+  for (const { metatype } of wrappersOf(modules)) {
+    for (const { propertyKey } of methodsOf(metatype)) {
+      const prototype = metatype?.prototype as Record<string | symbol, Method>;
+      const [method, source] = [prototype[propertyKey], eventSourceOf(prototype, propertyKey)];
+      if ((source !== 'gateway' && source !== 'queue') || guardedMethods.has(method)) continue;
+      const value: Method = function (...args) {
+        return withoutCrash(Promise.resolve(method.apply(this, args)));
+      };
+      copyFunctionMetadata(method, value);
+      guardedMethods.set(value, Object.hasOwn(prototype, propertyKey) ? method : undefined);
+      Reflect.defineProperty(prototype, propertyKey, { value, configurable: true, writable: true });
+    }
+  }
+}

@@ -1,0 +1,191 @@
+/**
+ * Holds back a BullMQ or Bull job that a locked call adds, until the call's transaction has ended. Without the lock's transaction, the rows
+ * that the method writes before `add()` would be stored at once. With the transaction, a worker could start before those rows are
+ * committed.
+ *
+ * The job is added at once, but with a delay that the end of the transaction cuts short. So `add()` still fails if Redis is down, and a
+ * crash can't lose the job. A rollback starts the job too, because the job may be there to report the failure.
+ *
+ * `queue-finder.ts` finds the queues, this file decides which jobs are held and until when, and `held-job-promoter.ts` starts them.
+ */
+import type { ModulesContainer } from '@nestjs/core';
+import { withTimeout } from '../../utils/with-timeout.js';
+import { attempt } from '../../utils/provider-proxies.js';
+import { isFirstPatch } from '../../utils/wrap-method.js';
+import { levelsAround, type Transaction } from '../../transactions/state/transaction.js';
+import { HOLD_DELAY_MS, JobStarter } from './held-job-promoter.js';
+import { findQueues } from './queue-finder.js';
+import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
+import type { Job, JobOptions, Queue, QueuePackage } from './bull-adapters.js';
+
+/** How long a call that is ending waits for its held jobs to be started. */
+const MAX_START_WAIT_MS = 1_000;
+
+/** How long `close()` of a queue waits for the jobs that are being started. */
+const MAX_CLOSE_WAIT_MS = 10_000;
+
+/**
+ * Code that calls one of these methods of a job waits or polls for the job. So each starts a held job, or the call would wait for its own
+ * commit.
+ */
+const JOB_WAIT_METHODS = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
+
+/** A job, and the starter of its queue. */
+type HeldJob = readonly [Job, JobStarter];
+
+/** The held jobs of each transaction, in the order in which they were added. */
+const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
+
+/**
+ * The transactions whose method has listed or counted the jobs of a queue. Their jobs are not held, because the next holder of the lock
+ * will read the queue too, perhaps before a held job has been started.
+ */
+const queueReaders = new WeakSet<Transaction>();
+
+export function holdJobsOfQueues(modules: ModulesContainer): void {
+  // A queue with `add` as an own property has a test's spy on it, and is left alone. `attempt` skips a frozen queue, which can't be
+  // wrapped.
+  for (const [queue, found] of findQueues(modules))
+    if (!Object.hasOwn(queue, 'add') && isFirstPatch(queue, 'held jobs'))
+      attempt(() => new JobHolder(queue, found).wrapQueue());
+}
+
+/** Wraps the methods of one queue, so that the queue holds back the jobs that are added inside a locked call's transaction. */
+class JobHolder {
+  private readonly starter: JobStarter;
+
+  constructor(
+    private readonly queue: Queue,
+    private readonly queuePackage: QueuePackage,
+  ) {
+    this.starter = new JobStarter(queue);
+  }
+
+  wrapQueue(): void {
+    const { queue } = this;
+    wrapBelowOverrides(queue, 'add', (add, args) => {
+      const transaction = writingTransaction();
+      const index = this.queuePackage.optionsIndex(args);
+      const options = this.optionsToSend(args[index] as JobOptions | undefined, transaction);
+      if (options === args[index]) return add(...args);
+      return this.holdAdded(add(...Object.assign([...args], { [index]: options })), transaction);
+    });
+    wrapBelowOverrides(queue, 'addBulk', (addBulk, [given, ...rest]) => {
+      if (!Array.isArray(given)) return addBulk(given, ...rest);
+      const transaction = writingTransaction();
+      const jobs = given.map((job: { readonly opts?: JobOptions }) => {
+        const opts = this.optionsToSend(job.opts, transaction);
+        return opts === job.opts ? job : { ...job, opts };
+      });
+      return this.holdAdded(addBulk(jobs, ...rest), transaction);
+    });
+    // A helper that has only the id of a held job may fetch the job, and then wait for it. The waiting starts the job. Fetching alone, as
+    // in a check for duplicates, doesn't.
+    wrapUnlessSpied(queue, 'getJob', (getJob, args) => {
+      const transactions = transactionsOfCalls().filter((each) => heldJobs.has(each));
+      if (transactions.length === 0) return getJob(...args);
+      return Promise.resolve(getJob(...args)).then((job) => (this.watchFetched(job, transactions), job));
+    });
+    // All methods that list or count jobs go through these two.
+    waitBefore(queue, ['getJobs', 'getJobCounts'], () => {
+      const transactions = transactionsOfCalls();
+      for (const each of transactions) queueReaders.add(each);
+      return startHeld(transactions);
+    });
+    // A script that has added thousands of jobs may close its application before all of them are started.
+    waitBefore(queue, ['close'], () => {
+      const finishing = this.starter.pendingStarts();
+      return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
+    });
+  }
+
+  private optionsToSend(given: JobOptions | undefined, transaction?: Transaction): JobOptions | undefined {
+    // A worker may add a job again with the stored options of a job that was held. The new job must not inherit that delay.
+    const options = given?.delay === HOLD_DELAY_MS ? { ...given, delay: 0 } : given;
+    return transaction && this.queuePackage.canHold({ ...this.queue.defaultJobOptions, ...options })
+      ? { ...options, delay: HOLD_DELAY_MS }
+      : options;
+  }
+
+  /** @param adding - what `add()` or `addBulk()` has returned. If a test spies on the method, this may be any value. */
+  private holdAdded(adding: unknown, transaction: Transaction | undefined): unknown {
+    if (transaction === undefined) return adding;
+    return Promise.resolve(adding).then(async (added) => {
+      await this.hold([added].flat().filter(hasHoldDelay), transaction);
+      return added;
+    });
+  }
+
+  private hold(jobs: readonly Job[], transaction: Transaction): Promise<void> | undefined {
+    // Hide the delay, because the method may pass the job on, for example as the response of a route.
+    for (const job of jobs) job.opts.delay = job.delay = this.queuePackage.noDelay;
+    if (!isPending(transaction)) return start(jobs.map((job) => [job, this.starter]));
+    const held = heldJobs.get(transaction) ?? new Map<Job, JobStarter>();
+    if (!heldJobs.has(transaction)) transaction.onEnd(() => startHeld([transaction]));
+    heldJobs.set(transaction, held);
+    for (const job of jobs) {
+      held.set(job, this.starter);
+      waitBefore(job, JOB_WAIT_METHODS, () => (held.delete(job) ? start([[job, this.starter]]) : undefined));
+    }
+    return undefined;
+  }
+
+  /** `getJob()` returns a new object for a held job. Waiting on that object must start the job, just as waiting on the original does. */
+  private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
+    if (!hasHoldDelay(fetched)) return;
+    waitBefore(fetched, JOB_WAIT_METHODS, () =>
+      startHeld(transactions, ([job, starter]) => job.id === fetched.id && starter === this.starter),
+    );
+  }
+}
+
+function hasHoldDelay(job: unknown): job is Job {
+  return (job as Partial<Job> | null | undefined)?.opts?.delay === HOLD_DELAY_MS;
+}
+
+/** Wraps methods of an object, so that each calls `first` beforehand, and waits for it if `first` returns a promise. */
+function waitBefore(object: object, names: readonly string[], first: () => Promise<void> | undefined): void {
+  for (const name of names)
+    wrapUnlessSpied(object, name, (method, args) => first()?.then(() => method(...args)) ?? method(...args));
+}
+
+function writingTransaction(): Transaction | undefined {
+  return transactionsOfCalls().findLast(
+    (each) => each.mayHaveWritten && isPending(each) && !queueReaders.has(each),
+  );
+}
+
+/**
+ * The transactions around the running code that a locked call has begun. A transaction that the application begins is left alone, because
+ * its jobs start before the commit without the library, too.
+ */
+function transactionsOfCalls(): readonly Transaction[] {
+  return levelsAround().flatMap(({ transaction }) => (transaction.begunBy === 'lock' ? transaction : []));
+}
+
+function isPending({ isOpen, isEnding }: Transaction): boolean {
+  return isOpen || isEnding;
+}
+
+function startHeld(
+  transactions: readonly Transaction[],
+  isWanted: (held: HeldJob) => boolean = () => true,
+): Promise<void> | undefined {
+  const jobs = transactions.flatMap((transaction) => {
+    const held = heldJobs.get(transaction);
+    const wanted = [...(held ?? [])].filter(isWanted);
+    for (const [job] of wanted) held?.delete(job);
+    return wanted;
+  });
+  return start(jobs);
+}
+
+/**
+ * Starts held jobs. The locked call awaits this, so that the lock's next holder finds the jobs in the queue, and a script can exit safely.
+ */
+function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
+  if (jobs.length === 0) return undefined;
+  const byQueue = [...Map.groupBy(jobs, ([, starter]) => starter)];
+  const starts = byQueue.map(([starter, held]) => starter.start(held.map(([job]) => job)));
+  return withTimeout(MAX_START_WAIT_MS, Promise.all(starts));
+}

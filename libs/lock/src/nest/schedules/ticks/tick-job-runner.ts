@@ -1,0 +1,467 @@
+/**
+ * Runs one scheduled job once per tick across all servers. Every server's scheduler fires each tick, so the job first claims the tick in
+ * the store, and calls its method only if it gets the claim. If the job's strategy keeps records, `job-recorder.ts` writes the job's
+ * record, and `missed-tick-catch-up.ts` runs missed ticks late.
+ */
+import type { ModulesContainer } from '@nestjs/core';
+import type { OwnJob } from '../../../contracts/job-record.js';
+import { jobStoreOf } from '../../../contracts/internal/job-store.js';
+import {
+  resolveLockOptions,
+  type LockDefaults,
+  type ResolvedLockOptions,
+} from '../../../contracts/options/lock-options.js';
+import { LockBusyError, LockKeyError, LockUnavailableError } from '../../../contracts/lock-error.js';
+import { eventOf, type LockEvent, type LockEvents } from '../../../contracts/lock-events.js';
+import { checkKey } from '../../../contracts/keys/lock-key.js';
+import { storedKey, withLowerCaseUuids } from '../../../contracts/keys/stored-key.js';
+import type { LockStrategy } from '../../../contracts/lock-strategy.js';
+import { Logger } from '../../../utils/logger.js';
+import type { LockRuntime } from '../../../core/runtime/lock-runtime.js';
+import { LogThrottle } from '../../../utils/log-throttle.js';
+import type { Due, Tick } from '../../../core/features/jobs/tick.js';
+import { watchCalls } from '../../../core/features/jobs/job-call-observer.js';
+import type { LockStrategyProvider } from '../../../core/execution/lock-strategy.provider.js';
+import type { LockedMethod } from '../../../core/decorators/locked-method-registry.js';
+import type { MethodKey } from '../../../core/decorators/method-key.js';
+import { overdueTimeOf, scheduleHangWarning } from './hang-warning.js';
+import { JobRecorder } from './job-recorder.js';
+import { nextTickOf, scheduleOf, type Schedule } from '../cron/nest-schedule-adapter.js';
+import type { Claimant, TickCollisionDetector } from './tick-collision-check.js';
+import {
+  claimTick,
+  isWithinClaimLifetime,
+  isGracePeriod,
+  TickRetries,
+  type PendingClaims,
+} from './tick-claims.js';
+import { TickReview } from './missed-tick-catch-up.js';
+
+/** The parts of an application that its jobs need. */
+export interface JobParts {
+  readonly modules: ModulesContainer;
+  readonly strategies: LockStrategyProvider;
+  readonly events: LockEvents;
+  readonly defaults: LockDefaults | undefined;
+  readonly runtime: LockRuntime;
+  readonly claims: PendingClaims;
+}
+
+/** A job's method. The fields of `LockedMethod` describe the lowest lock decorator on the method. */
+export interface JobMethod extends LockedMethod {
+  readonly instance: object;
+  readonly key: MethodKey;
+  /** In milliseconds. */
+  readonly catchUp: number | undefined;
+  /** The lock of `@ExclusiveJob` itself. It is not the lowest lock if the method has another lock decorator below `@ExclusiveJob`. */
+  readonly jobLock: LockedMethod;
+}
+
+/** A tick that a test fires with `fireTick`. Such a tick is not part of the job's schedule. */
+export interface TestTick extends Tick {
+  readonly isTest: true;
+  /** Simulates a missed tick: no server was up when the tick was due, and the servers notice that this many milliseconds later. */
+  readonly late?: number;
+}
+
+/**
+ * A job's current keys, and everything that depends on them. A key function may return other keys later, and the target is then replaced.
+ */
+interface Target {
+  /** The keys, joined into one string. */
+  readonly key: string;
+  readonly keys: readonly string[];
+  /** The keys in the form in which the store locks them. */
+  readonly locks: readonly string[];
+  readonly event: LockEvent;
+  readonly strategy: LockStrategy;
+  /** Absent if the strategy keeps no records. */
+  readonly recorder?: JobRecorder;
+  /** Absent without `catchUp`. */
+  readonly review?: TickReview;
+}
+
+/** If a job's ticks are at least this far apart, the job logs a warning whenever it skips a tick because its key is held. */
+const MIN_RARE_SPAN_MS = 3_600_000;
+
+const SKIP_WARNING_INTERVAL_MS = 60_000;
+
+/** Empty callbacks for a run whose strategy keeps no records. The observer of such a run only decides whether to retry a busy key. */
+const UNRECORDED = { called: (): void => undefined, entered: (): void => undefined };
+
+export class TickJob {
+  private target: Target | undefined;
+  private hasStarted = false;
+  private readonly skipWarnings = new LogThrottle(SKIP_WARNING_INTERVAL_MS);
+  /**
+   * The ticks that run without a claim, because the store was down and the job has `whenUnavailable: 'run'`. Other servers may run them
+   * too.
+   */
+  private readonly unclaimed = new WeakSet<Tick>();
+
+  /** @param allJobs - the jobs of the application */
+  constructor(
+    private readonly app: JobParts,
+    readonly method: JobMethod,
+    private readonly allJobs: () => readonly TickJob[],
+    private readonly collisionDetector: TickCollisionDetector,
+  ) {}
+
+  /** The lock options that apply to the job's claims and to its record. */
+  get options(): ResolvedLockOptions {
+    return this.optionsFor(this.firstKey);
+  }
+
+  /**
+   * A method may have a second lock decorator below `@ExclusiveJob`, with another strategy. Ticks are normally claimed with the strategy of
+   * the lowest decorator. The strategy of `@ExclusiveJob` is used only if the lowest one locks within a single process. All servers must
+   * choose alike, or each of them would run the tick.
+   */
+  private claimsByUpperLock(key: string): boolean {
+    const {
+      app: { strategies },
+      method,
+    } = this;
+    const isLocal = ({ options }: LockedMethod): boolean =>
+      strategies.get(strategies.nameFor(key, options.strategy)).traits.scope === 'process';
+    return isLocal(method) && !isLocal(method.jobLock);
+  }
+
+  /** Undefined if no scheduler has registered the job. */
+  get schedule(): Schedule | undefined {
+    return scheduleOf(this.app.modules, this.method.instance, this.method.propertyKey);
+  }
+
+  /** What the dashboard shows of the job until the job has a record. Undefined if no scheduler has registered the job. */
+  get summary(): OwnJob | undefined {
+    const { target, schedule } = this;
+    if (target === undefined || schedule === undefined) return undefined;
+    const { label, strategy } = target.event;
+    return { key: target.key, label, strategy, schedule: schedule.timetable.text };
+  }
+
+  /**
+   * The name of the job's strategy, and whether that strategy keeps job records. If the job's keys can't be resolved yet, the strategy is
+   * chosen by the first segment of the key.
+   */
+  strategyInfo(): { readonly strategy: string; readonly keepsRecords: boolean } {
+    const { strategies } = this.app;
+    const strategy =
+      this.tryTarget()?.event.strategy ?? strategies.nameFor(this.firstKey, this.options.strategy);
+    return { strategy, keepsRecords: jobStoreOf(strategies.get(strategy)) !== undefined };
+  }
+
+  /** Resolves the job's current keys. Returns undefined if that throws, because the next tick will report the error. */
+  tryTarget(): Target | undefined {
+    try {
+      return this.targetOf(this.method.key.resolve(this.method.instance, []));
+    } catch {
+      return undefined;
+    }
+  }
+
+  /** Describes the job for the collision check. Undefined if the job's keys can't be resolved yet. */
+  claimant(): Claimant | undefined {
+    const target = this.tryTarget();
+    return target && this.claimantOf(target);
+  }
+
+  /** Called after the application's bootstrap hooks, in which the application may have changed the job's schedule. */
+  start(): void {
+    this.hasStarted = true;
+    this.pollSchedule();
+  }
+
+  /** Records any change of the job's schedule. If the job has just begun to fire on a new schedule, this also looks for a missed tick. */
+  pollSchedule(): void {
+    if (!this.hasStarted || this.app.claims.isClosed) return;
+    if (!this.target?.recorder?.recordScheduleChange()) return;
+    // Like a normal run, a late run must not start before the cron job's `initialDelay` is over.
+    this.target.review?.start(Math.max(0, (this.schedule?.startsAt ?? 0) - Date.now()));
+  }
+
+  /**
+   * Calls the method if this process gets the tick.
+   *
+   * If this rejects, `@nestjs/schedule` logs the error. A direct call of the method, or one by `fireOnTick()`, doesn't come here: such a
+   * call takes the lock, but claims no tick and isn't recorded.
+   */
+  async fire(tick: Tick | TestTick, args: readonly unknown[], call: () => unknown): Promise<void> {
+    const target = this.targetOf(this.keysOfTick(args));
+    // The application is shutting down. Leave the tick unclaimed, so that another server can run it.
+    if (this.app.claims.isClosed) return;
+    if (target === undefined) return void (await call());
+    this.pollSchedule();
+    // A test can simulate a missed tick with `fireTick`. That tick runs only if `catchUp` allows it, and the job wasn't stopped.
+    if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
+      return;
+    this.collisionDetector.recordFiring(this.claimantOf(target), tick);
+    const retries = this.retriesOf(tick);
+    try {
+      await this.claimAndRun(target, tick, this.claimOnTime(target, tick, retries), call, retries);
+    } finally {
+      if ('isTest' in tick) await this.flush();
+    }
+  }
+
+  /** Resolves when this process's pending events are written to the job's record, or after a second at the latest. */
+  async flush(): Promise<void> {
+    await this.target?.recorder?.flush();
+  }
+
+  /** At shutdown, stops catching up, and writes the remaining events to the job's record. */
+  async close(): Promise<void> {
+    this.target?.review?.stop();
+    await this.target?.recorder?.close();
+  }
+
+  private claimantOf({ key, locks, event: { strategy } }: Target): Claimant {
+    const { method, app } = this;
+    const { waitTime, holdAtLeast } = resolveLockOptions(method.jobLock.options, app.defaults);
+    return { method, key, locks, strategy, waits: waitTime > holdAtLeast };
+  }
+
+  /** The job's first key. Until the keys have been resolved, this is only the first segment of the key. */
+  private get firstKey(): string {
+    return this.target?.keys[0] ?? this.method.resources[0] ?? '';
+  }
+
+  private optionsFor(key: string): ResolvedLockOptions {
+    const { app, method } = this;
+    const upper = method.jobLock;
+    const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
+    const options = resolveLockOptions(chosen.options, app.defaults);
+    if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
+    // `catchUp` relies on every run having a claim. So the claim is optional only if both locks have `whenUnavailable: 'run'`.
+    return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
+  }
+
+  /**
+   * The keys by which a tick is claimed.
+   *
+   * The key may not be resolvable yet, because a decorator above the lock supplies the arguments, for example once for each tenant. The
+   * tick is then claimed by the key's template. If such a job has `holdAtLeast`, the tick is not claimed at all: `holdAtLeast` already
+   * keeps other servers out of each key, and the servers may have different tenants.
+   */
+  private keysOfTick(args: readonly unknown[]): readonly string[] {
+    const { instance, key, label, catchUp, jobLock } = this.method;
+    try {
+      return key.resolve(instance, args);
+    } catch (cause) {
+      if (catchUp !== undefined) throw missingCatchUpKeyError(label, cause);
+      const { holdAtLeast, waitTime } = resolveLockOptions(jobLock.options, this.app.defaults);
+      return holdAtLeast > waitTime ? [] : [key.template ?? label];
+    }
+  }
+
+  private targetOf(typed: readonly string[]): Target | undefined {
+    const { key: methodKey, options, jobLock } = this.method;
+    // Claims and records are stored data, so the form of their key must not change. They use the key as it was typed. The key is normalized
+    // only if its template has a placeholder, and the decorator itself has `normalize: true`.
+    const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
+    const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
+    const keys = [...new Set(given)].sort();
+    keys.forEach(checkKey);
+    const [first] = keys;
+    if (first === undefined) return undefined;
+    const { strategies } = this.app;
+    const key = withLowerCaseUuids(keys.join(' '));
+    const name = strategies.nameFor(first, this.optionsFor(first).strategy);
+    const old = this.target;
+    if (old?.key === key && old.event.strategy === name) return old;
+    old?.review?.stop();
+    void old?.recorder?.deleteRecord();
+    const event = eventOf({ ...this.method, template: methodKey.template }, first, name);
+    const locks = keys.map((each) => storedKey(each, resolveLockOptions(jobLock.options, this.app.defaults)));
+    return (this.target = this.withRecord({ key, keys, locks, event, strategy: strategies.get(name) }));
+  }
+
+  private withRecord(bare: Target): Target {
+    const { key, keys, locks, event, strategy } = bare;
+    const store = jobStoreOf(strategy);
+    if (store === undefined) return bare;
+    const recorder = new JobRecorder(store, {
+      key,
+      label: event.label,
+      strategy: event.strategy,
+      ttl: this.optionsFor(keys[0]).ttl,
+      schedule: () => this.schedule,
+      siblings: () =>
+        this.allJobs()
+          .filter((other) => other !== this && other.target?.key === key)
+          .flatMap((other) => other.target?.recorder?.scheduleText ?? []),
+    });
+    const { catchUp } = this.method;
+    if (catchUp === undefined) return { ...bare, recorder };
+    const review = new TickReview(recorder, {
+      strategy,
+      keys: locks,
+      catchUp,
+      isCurrent: () => !this.app.claims.isClosed && this.tryTarget() === target,
+      runLate: (due) => this.runLate(target, due),
+    });
+    const target: Target = { ...bare, recorder, review };
+    return target;
+  }
+
+  /** Resolves to whether this process runs the tick. */
+  private async claimOnTime(target: Target, tick: Tick | TestTick, retries: TickRetries): Promise<boolean> {
+    const { events, runtime } = this.app;
+    const { event } = target;
+    const { whenUnavailable } = this.options;
+    try {
+      if (await this.claim(target, tick, retries)) return true;
+      runtime.calls.ranElsewhere(event);
+      events.emit('skipped', event);
+      if (!('isTest' in tick)) target.review?.afterSkip(tick);
+      return false;
+    } catch (error) {
+      const isUnavailable = error instanceof LockUnavailableError;
+      if (!isUnavailable && !isGracePeriod(error)) throw error;
+      if (isUnavailable && whenUnavailable === 'run') {
+        this.unclaimed.add(tick);
+        return true;
+      }
+      this.warnOfLostTick(tick, error);
+      if (isUnavailable) events.emit('unavailable', { ...event, error, running: false });
+      else events.emit('skipped', event);
+      if (!('isTest' in tick)) target.review?.start();
+      if (isUnavailable) throw error;
+      return false;
+    }
+  }
+
+  private claim({ strategy, key }: Target, tick: Tick, retries?: TickRetries): Promise<boolean> {
+    const { ttl, whenUnavailable } = this.options;
+    return claimTick({ strategy, key, tick, ttl, retries, waitsForStore: whenUnavailable !== 'run' });
+  }
+
+  private retriesOf(tick: Tick): TickRetries {
+    return new TickRetries(tick, this.app.claims.signal);
+  }
+
+  /**
+   * Waits for the claim, and runs the method if the claim was granted. A shutdown that begins meanwhile waits until the method is called.
+   */
+  private async claimAndRun(
+    target: Target,
+    tick: Tick | TestTick,
+    claiming: Promise<boolean>,
+    call: () => unknown,
+    retries = this.retriesOf(tick),
+  ): Promise<void> {
+    const begin = async (): Promise<(() => unknown) | undefined> => {
+      if (!(await claiming)) return undefined;
+      const {
+        method: { label },
+        options: { holdAtMost },
+        schedule,
+      } = this;
+      // A tick of `fireTick` is not part of the schedule, so the record shows the time of that call as the run's `tick`.
+      const timed = 'isTest' in tick ? undefined : { label, tick: tick.at, schedule, holdAtMost };
+      const overdueAt = timed && overdueTimeOf(timed);
+      // If the job's record was deleted, this creates the record again, just as a server's startup does.
+      const run = await target.recorder?.begin(timed?.tick, overdueAt);
+      return async () => {
+        const warning = timed && scheduleHangWarning(timed, overdueAt);
+        const asksAgain = (lockError: unknown): Promise<boolean> =>
+          this.shouldRetryAcquire(lockError, target, tick, retries);
+        try {
+          await (run === undefined
+            ? watchCalls({ ...UNRECORDED, label, asksAgain }, call)
+            : run.run(call, asksAgain));
+        } finally {
+          clearTimeout(warning);
+        }
+      };
+    };
+    const start = await this.app.claims.track(begin());
+    await start?.();
+  }
+
+  /**
+   * Called when the tick is claimed, but the job's own key couldn't be acquired. Resolves to whether to try again. That is the case if the
+   * key is in a grace period, for example because it lives on another node of a Redis Cluster than the claim, and that node has restarted.
+   */
+  private async shouldRetryAcquire(
+    lockError: unknown,
+    target: Target,
+    tick: Tick,
+    retries: TickRetries,
+  ): Promise<boolean> {
+    if (!isGracePeriod(lockError)) {
+      if (lockError instanceof LockBusyError) this.warnOfSkip(target, tick, lockError);
+      return false;
+    }
+    if (await retries.next()) return true;
+    this.warnOfLostTick(tick, lockError);
+    return false;
+  }
+
+  /**
+   * Warns that this server has claimed a tick but skips it, because the job's key is held. No other server will run that tick, and the tick
+   * is not run later, even with `waitForCompletion`.
+   *
+   * A frequent job normally doesn't warn, because it skips on purpose: its previous run is still going, or it makes way for rarer work. It
+   * does warn if another job with the same key is at least as frequent, because that job can take away every tick.
+   */
+  private warnOfSkip({ locks, strategy }: Target, tick: Tick, { key }: LockBusyError): void {
+    const isRival = (job: TickJob): boolean => {
+      const { target, schedule } = job;
+      if (job === this || target?.strategy !== strategy || schedule?.isOn !== true) return false;
+      const next = target.locks.some((each) => locks.includes(each)) ? nextTickOf(schedule, tick.at) : null;
+      return next !== null && spanOf(next.tick) <= spanOf(tick);
+    };
+    if (this.unclaimed.has(tick) || (spanOf(tick) < MIN_RARE_SPAN_MS && !this.allJobs().some(isRival)))
+      return;
+    const { label } = this.method;
+    if (!this.skipWarnings.allows(label)) return;
+    new Logger('DistributedLock').warn(
+      `${label} skips its tick of ${new Date(tick.at).toISOString()}, because "${key}" is held, and no other server runs that tick. ` +
+        'To let the job wait, give it a waitTime above the longest time for which that key is held.',
+    );
+  }
+
+  private warnOfLostTick({ at }: Tick, lockError: unknown): void {
+    const why = isGracePeriod(lockError)
+      ? 'has restarted or lost data, and keeps locks closed for a grace period'
+      : 'is unavailable';
+    new Logger('DistributedLock').warn(
+      `${this.method.label} gives up its tick of ${new Date(at).toISOString()} for "${this.target?.key}", because the lock store ${why}. ` +
+        'The tick may have run on no server: see docs/edge-cases/jobs.md.',
+    );
+  }
+
+  /**
+   * Claims a missed tick and starts its run. Resolves to whether this process got the claim. An error of the run is logged, as the
+   * scheduler would do.
+   */
+  private async runLate(target: Target, { at, tick }: Due): Promise<boolean> {
+    const { instance, propertyKey, label } = this.method;
+    const logger = new Logger('DistributedLock');
+    const call = async (): Promise<void> => {
+      logger.log(`${label} catches up its tick of ${new Date(at).toISOString()}.`);
+      await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
+    };
+    const claiming = this.claim(target, tick);
+    // The process may have been suspended since the review. If an earlier claim could have expired by now, the tick may have run already.
+    const isOwn = claiming.then(
+      (isGranted) => isGranted && isWithinClaimLifetime(tick),
+      () => false,
+    );
+    this.claimAndRun(target, tick, isOwn, call).catch((error: unknown) => logger.error(error));
+    return claiming;
+  }
+}
+
+function missingCatchUpKeyError(label: string, cause: unknown): LockKeyError {
+  return new LockKeyError(
+    `${label} has catchUp, which needs its key before the call. If a decorator above it supplies the values, remove catchUp. ${String(cause)}`,
+    { cause },
+  );
+}
+
+/** The milliseconds from a tick to the next one. Infinity for a job that runs only once. */
+function spanOf({ at, until }: Tick): number {
+  return until - at || Infinity;
+}

@@ -1,0 +1,341 @@
+/** At startup, finds all locked methods, connects their objects to the application, and checks that the methods' options can work. */
+import type { ModulesContainer } from '@nestjs/core';
+import { checkLowerLocks } from '../../core/decorators/stacked-decorator-check.js';
+import { alwaysTransaction, isNeedlessOptOut } from '../../core/call/transaction-port.js';
+import { limitsMissing } from '../../core/execution/lock-acquirer.js';
+import { checkCombinations, resolveLockOptions } from '../../contracts/options/lock-options.js';
+import { LockConfigurationError } from '../../contracts/lock-error.js';
+import { resourceOf } from '../../contracts/keys/lock-key.js';
+import type { LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
+import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
+import { missingUnitWarnings } from '../../contracts/options/option-warnings.js';
+import { eventSourceOf } from '../../core/features/events/event-handlers.js';
+import { setHost, type LockHost } from '../../core/decorators/lock-host.js';
+import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
+import { type LockedPlace } from '../../core/decorators/locked-method-registry.js';
+import { type LockedMethod } from '../../core/decorators/locked-method-registry.js';
+import { isLockInterceptor } from '../http/distributed-lock.interceptor.js';
+import { checkLockedRoutes } from '../http/locked-route-checks.js';
+import type { LockModuleOptions } from './lock-module-options.js';
+import { watchFactoryResult } from './transaction-patches.js';
+import { StrategyTransactions } from './strategy-transaction-check.js';
+import { checkNormalizeAgrees } from './normalize-option-check.js';
+import { checkTsRestHandlers } from './ts-rest-check.js';
+import {
+  callsParent,
+  classOf,
+  factoriesOf,
+  hasLockedMethods,
+  classChainOf,
+  locksInOrder,
+  methodsOf,
+  providedObjectsOf,
+  wrappersOf,
+  type LockableClass,
+  type Wrapper,
+} from './provider-discovery.js';
+
+/** The parts of an application that its locked methods need. */
+export interface LockedApplication {
+  readonly modules: ModulesContainer;
+  readonly host: LockHost;
+  readonly strategies: LockStrategyProvider;
+  readonly options: LockModuleOptions;
+  readonly globalInterceptors: readonly object[];
+}
+
+/** What the startup has found out about the application's locked methods. */
+export interface LockedMethodsReport {
+  readonly methods: readonly LockedMethod[];
+  /** The same locks, grouped by the method or route that takes them. */
+  readonly places: readonly LockedPlace[];
+  /** Whether one of the methods handles events. */
+  readonly hasEvents: boolean;
+  readonly warnings: readonly string[];
+  /** The data sources in which locked methods have transactions. Undefined stands for the default data source. */
+  readonly dataSources: ReadonlySet<string | undefined>;
+  /** The subset of `dataSources` whose transactions write a fencing token. */
+  readonly fencedDataSources: ReadonlySet<string | undefined>;
+}
+
+/** A `ttl` below this gets a warning, because a pause of the garbage collector or a slow network can outlast such a short lease. */
+const MIN_ADVISED_TTL_MS = 1_000;
+
+/**
+ * Prepares the locked methods of all providers and controllers at startup. First it gives the application's `LockHost` to the objects that
+ * Nest has not constructed, and so has not injected. Then it checks the methods.
+ *
+ * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the
+ * same resource.
+ */
+export function prepareLockedMethods(application: LockedApplication): LockedMethodsReport {
+  const classes = new Set<object>();
+  const inUse = new Set<LockedMethod>();
+  const eventHandlers = new Set<LockedMethod>();
+  const places: LockedPlace[] = [];
+  for (const instanceOrClass of providedObjectsOf(application.modules)) {
+    const owner = typeof instanceOrClass === 'function' ? instanceOrClass : classOf(instanceOrClass);
+    if (!hasLockedMethods(owner)) continue;
+    if (typeof instanceOrClass === 'object') assignHost(instanceOrClass, application.host);
+    for (const ancestor of classChainOf(owner)) classes.add(ancestor);
+    for (const method of methodsOf(owner)) {
+      inUse.add(method);
+      // The lock of an interceptor is listed with the routes that use the interceptor, further below.
+      if (!isLockInterceptor(owner as object))
+        places.push([method.label, locksInOrder(owner, method.propertyKey)]);
+      if (eventSourceOf((owner as LockableClass).prototype ?? {}, method.propertyKey) !== undefined)
+        eventHandlers.add(method);
+    }
+  }
+  for (const provider of factoriesOf(application.modules)) wrapFactory(provider, application);
+
+  const methods = [...inUse];
+  for (const method of methods) {
+    checkOptions(application, method);
+    checkLimits(application, method);
+  }
+  checkResources(application, methods);
+  checkBatchScopes(application.modules);
+  for (const each of classes) {
+    checkLowerLocks(each, eventHandlers, application.options.defaults);
+    checkTsRestHandlers(each);
+  }
+  const routes = {
+    globals: application.globalInterceptors,
+    hasTransaction: (lock: LockedMethod) => hasTransaction(application, lock),
+    locksInOrder,
+  };
+  const ofRoutes = [...wrappersOf(application.modules)].flatMap(({ metatype }) =>
+    checkLockedRoutes(metatype, routes),
+  );
+  const inRoutes = new Set(ofRoutes.flatMap(([, locks]) => locks));
+  const others = places.filter(([, [lock]]) => !inRoutes.has(lock));
+  const all = [...others, ...ofRoutes];
+  checkNormalizeAgrees(all, application.strategies, application.options.defaults);
+  return {
+    methods,
+    places: all,
+    hasEvents: eventHandlers.size > 0,
+    warnings: [
+      ...[...classes].flatMap(unlockedOverrideWarnings),
+      ...shortTtlWarnings(application, methods),
+      ...methods.flatMap(({ label, settings }) => missingUnitWarnings(label, settings)),
+    ],
+    dataSources: dataSourcesOf(application, methods),
+    fencedDataSources: dataSourcesOf(
+      application,
+      methods.filter((method) => isFenced(application, method)),
+    ),
+  };
+}
+
+/**
+ * Wraps a provider's factory, so that each object which it creates gets the `LockHost`. Nest injects nothing into the result of a factory.
+ * Nest keeps the factory in `metatype`, and calls it from there.
+ */
+function wrapFactory(provider: Wrapper, { host, options }: LockedApplication): void {
+  const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
+  provider.metatype = async (...dependencies: unknown[]) => {
+    const made: unknown = await factory(...dependencies);
+    if (typeof made === 'object' && made !== null && hasLockedMethods(classOf(made))) assignHost(made, host);
+    watchFactoryResult(made, options.integrations);
+    return made;
+  };
+}
+
+/**
+ * Gives an object the application's `LockHost`. An existing host is replaced, because a `useValue` object may come from a closed
+ * application.
+ */
+function assignHost(instance: object, host: LockHost): void {
+  if (Object.isExtensible(instance)) setHost(instance, host);
+}
+
+function checkOptions({ strategies, options }: LockedApplication, method: LockedMethod): void {
+  const { strategy } = method.options;
+
+  const together = resolveLockOptions(method.options, options.defaults);
+  const { transaction } = together;
+  checkCombinations(together, `${method.label}, together with the defaults of LockModule`);
+  if (strategy !== undefined && !strategies.names.includes(strategy)) {
+    throw new LockConfigurationError(
+      `${method.label} asks for the strategy "${strategy}", and LockModule has ${strategies.names.map((name) => `"${name}"`).join(', ')}. ` +
+        `Use one of them, or add it: LockModule.forRoot({ strategies: { ${strategy}: … } }).`,
+      { strategy },
+    );
+  }
+  const strategyTransactions = new StrategyTransactions(options, strategies);
+  if (
+    isNeedlessOptOut(method.options, options.defaults) &&
+    strategyTransactions.ignoresFalse(method.resources, strategy)
+  )
+    throw alwaysTransaction(method.label);
+  if (
+    transaction !== false &&
+    options.transactions === undefined &&
+    !strategyTransactions.mayCover(method.resources, together)
+  ) {
+    const remedy =
+      method.options.transaction === undefined
+        ? ' The option comes from the defaults. If this method needs no transaction, give it transaction: false.'
+        : '';
+    throw new LockConfigurationError(
+      `${method.label} has transaction: ${typeof transaction === 'string' ? `'${transaction}'` : 'true'}, but LockModule has no transactions option. ` +
+        ADD_TRANSACTIONS +
+        remedy,
+    );
+  }
+}
+
+/**
+ * Throws if a method has `limit`, and its strategy doesn't support that. Each call checks again, as its strategy may depend on its
+ * arguments.
+ */
+function checkLimits({ strategies, options }: LockedApplication, method: LockedMethod): void {
+  if (resolveLockOptions(method.options, options.defaults).limit === undefined) return;
+  for (const name of knownStrategiesOf(strategies, method))
+    if (strategies.get(name).traits.limits !== true) throw limitsMissing(method.label, name);
+}
+
+/** The names of a method's strategies that are known at startup. A strategy that depends on a call's arguments is left out. */
+function knownStrategiesOf(
+  strategies: LockStrategyProvider,
+  { options, resources }: LockedMethod,
+): readonly string[] {
+  const isKnown = options.strategy !== undefined || strategies.names.length === 1;
+  return (resources.length === 0 && isKnown ? [''] : resources).flatMap(
+    (resource) => strategies.nameForResource(resource, options.strategy) ?? [],
+  );
+}
+
+/**
+ * Throws if a method with `batch` is on a request-scoped provider, because calls on different objects never share a run. A durable provider
+ * is fine, because the requests of one tenant share it.
+ */
+function checkBatchScopes(modules: ModulesContainer): void {
+  for (const wrapper of wrappersOf(modules)) {
+    if (wrapper.isDependencyTreeStatic() || wrapper.isDependencyTreeDurable()) continue;
+    const method = methodsOf(wrapper.metatype).find(({ hasBatch }) => hasBatch);
+    if (method === undefined) continue;
+    throw new LockConfigurationError(
+      `${method.label} has batch, but ${wrapper.metatype?.name} is made per request, by its own scope or that of a dependency. ` +
+        'So no two requests could share a run. Move the method to a provider without request scope, and pass the tenant as an argument.',
+    );
+  }
+}
+
+/** Whether a method certainly runs in a transaction. False if that depends on a call's key, which decides the strategy. */
+function hasTransaction({ strategies, options }: LockedApplication, method: LockedMethod): boolean {
+  if (resolveLockOptions(method.options, options.defaults).transaction !== false) return true;
+  return knownStrategiesOf(strategies, method).some(
+    (name) => strategies.get(name).locksInTransaction === true,
+  );
+}
+
+function isFenced({ strategies }: LockedApplication, method: LockedMethod): boolean {
+  // The resource of a key function is unknown at startup. Assume the default strategy, which is the most likely.
+  return (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
+    const name = strategies.nameForResource(resource, method.options.strategy, true);
+    if (name === undefined) return false;
+    const { scope, fencing } = strategies.get(name).traits;
+    return scope === 'shared' && fencing;
+  });
+}
+
+function dataSourcesOf(
+  { options }: LockedApplication,
+  methods: readonly LockedMethod[],
+): ReadonlySet<string | undefined> {
+  return new Set(
+    methods.flatMap((method) => {
+      const { transaction } = resolveLockOptions(method.options, options.defaults);
+      if (transaction === false) return [];
+      return [transaction === true ? undefined : transaction];
+    }),
+  );
+}
+
+function checkResources({ strategies }: LockedApplication, methods: readonly LockedMethod[]): void {
+  const known = new Map<string, { readonly strategy: string; readonly method: LockedMethod }[]>();
+  for (const method of methods) {
+    const { label, options, resources } = method;
+    for (const resource of resources) {
+      const strategy = strategies.nameForResource(resource, options.strategy, true);
+      if (strategy === undefined) continue;
+      const others = known.get(resource) ?? [];
+      const other = others.find(
+        (each) =>
+          // In tests, several strategy names refer to the same `TestLocks`, so compare the strategies and not their names.
+          strategies.get(each.strategy) !== strategies.get(strategy) &&
+          ((each.method.options.strategy !== undefined && options.strategy !== undefined) ||
+            [each.method, method].some((one) => overrulesProvider(strategies, one, resource))),
+      );
+      if (other !== undefined) {
+        throw new LockConfigurationError(
+          `"${resource}" is locked by two strategies, which do not exclude each other: "${other.strategy}" in ${other.method.label} ` +
+            `and "${strategy}" in ${label}. Lock one resource by one strategy, or name what is locked differently.`,
+        );
+      }
+      known.set(resource, [...others, { strategy, method }]);
+    }
+  }
+}
+
+/**
+ * Whether a method's `strategy` option differs from the strategy that its keys would get without the option. Each key is checked, because a
+ * custom `LockStrategyProvider` may split one resource between strategies, for example by tenant.
+ */
+function overrulesProvider(
+  strategies: LockStrategyProvider,
+  method: LockedMethod,
+  resource: string,
+): boolean {
+  const { strategy } = method.options;
+  if (strategy === undefined) return false;
+  const keys = method.template?.split(', ').filter((key) => resourceOf(key) === resource) ?? [];
+  return (
+    keys.length === 0 || keys.some((key) => strategies.nameForResource(key, undefined, true) !== strategy)
+  );
+}
+
+/**
+ * `event-consumer-patches.ts` replaces some event handlers with a wrapper. This maps each wrapper to the method that the class itself has
+ * declared, or to undefined if the class inherits the method.
+ */
+export const guardedMethods = new WeakMap<object, object | undefined>();
+
+/** Warnings about locked methods that a class overrides without a lock. */
+function unlockedOverrideWarnings(owner: object): readonly string[] {
+  const [self, ...parents] = classChainOf(owner);
+  const own = new Set(lockedMethodsOf(owner).map(({ propertyKey }) => propertyKey));
+  const warnings = new Map<string | symbol, string>();
+  for (const { propertyKey, label } of parents.flatMap((parent) => lockedMethodsOf(parent))) {
+    if (own.has(propertyKey) || warnings.has(propertyKey)) continue;
+    const found = Object.getOwnPropertyDescriptor(self?.prototype ?? {}, propertyKey)?.value as object;
+    const override = guardedMethods.has(found) ? guardedMethods.get(found) : found;
+    if (typeof override !== 'function' || callsParent(override, propertyKey)) continue;
+    warnings.set(
+      propertyKey,
+      `${self?.name}.${String(propertyKey)} overrides ${label}, which is locked, and has no lock of its own: it runs without one. ` +
+        'Decorate it as well, or call super from it.',
+    );
+  }
+  return [...warnings.values()];
+}
+
+function shortTtlWarnings(
+  { options }: LockedApplication,
+  methods: readonly LockedMethod[],
+): readonly string[] {
+  const places = [
+    { where: 'LockModule.forRoot({ defaults })', ttl: options.defaults?.ttl },
+    ...methods.map(({ label, options: { ttl } }) => ({ where: label, ttl })),
+  ];
+  return places
+    .filter(({ ttl = MIN_ADVISED_TTL_MS }) => ttl < MIN_ADVISED_TTL_MS)
+    .map(
+      ({ where, ttl }) =>
+        `${where} has a ttl of ${ttl} ms: a short pause of the process or the network loses the lock. Take at least ${MIN_ADVISED_TTL_MS}; ` +
+        'ttl does not limit the work, and others need not wait for its end after a release.',
+    );
+}

@@ -1,0 +1,49 @@
+/**
+ * Warns of held locks that another client has deleted from Redis. The core reports a grant that Redis has confirmed, and then misses
+ * on the same connection before the lease is over. That rules out an expiry, a restart, a failover and a release that was sent twice.
+ *
+ * A forced release is left to rule out. It keeps the lock's counter, and sends the holder a message:
+ *
+ *     the counter is gone, too               the lock was deleted
+ *     a later call has raised the counter    the lock was deleted, unless that message comes
+ */
+import type { Logger } from '@nestjs/common';
+import { printable } from '../../contracts/keys/lock-key.js';
+import type { Connection } from './connection/connection.js';
+import { Code } from './core/reply-parser.js';
+
+/** One command can delete thousands of locks. */
+const MAX_WARNINGS_PER_MINUTE = 10;
+
+export class DeletedLocks {
+  /** The messages of forced releases that would explain a missing grant. */
+  private readonly awaited = new Set<string>();
+  private warnedAt: readonly number[] = [];
+
+  constructor(private readonly logger: Logger) {}
+
+  /** Warns unless the message of a forced release is on its way. */
+  async warnUnlessForced(state: string, token: string, connection: Connection): Promise<void> {
+    const message = `${Code.FORCED}-${token} ${state}`;
+    this.awaited.add(message);
+    await connection.earlierMessages();
+    if (this.awaited.delete(message) && connection.isOpen) this.warn(state);
+  }
+
+  received(message: string): void {
+    if (this.awaited.size > 0) this.awaited.delete(message);
+  }
+
+  warn(state: string): void {
+    const now = performance.now();
+    const recent = this.warnedAt.filter((time) => time > now - 60_000);
+    if (recent.length >= MAX_WARNINGS_PER_MINUTE) return;
+    this.warnedAt = [...recent, now];
+    this.logger.warn(
+      `The key "${printable(state, Infinity)}" was deleted from Redis while its lock was held, so two holders may have run at once. ` +
+        'The likely cause is cache.clear() of a cache without a namespace on the same Redis, or else FLUSHDB or eviction. ' +
+        'Give the cache a namespace: see docs/stores/redis-lock.md. ' +
+        'A test that flushes Redis just after a call also causes this warning, because the release is still on its way. That is harmless.',
+    );
+  }
+}

@@ -1,0 +1,220 @@
+/**
+ * A test may begin a transaction, send all queries through its runner, and roll it back at the end. A transactional call then gets a
+ * savepoint on that runner, and its queries go to that connection.
+ *
+ * The call still begins a separate transaction, which stays empty. If it joined the test's, its `afterCommit()` would never run, its
+ * nested locks would last to the end of the test, and a lost lock would roll back the test's rows.
+ *
+ * A rollback to a savepoint also undoes the writes of other code. So the call has its savepoint, and its turn at the connection, only
+ * from its first write until its COMMIT or ROLLBACK. An earlier read has both just while it runs, because on PostgreSQL its failure
+ * would abort the test's transaction.
+ *
+ * Limits with `transaction: true`:
+ * - Once a call has written, other calls wait until it ends, whatever their keys. The same holds once it has begun a nested
+ *   transaction, opened a stream, locked rows, run `SET`, called an SQL function or sent ten reads.
+ * - After one second at most, the waiting call warns and continues, but its writes are not undone if it throws.
+ * - A failed call undoes everything written since its own first write, also by unrelated code and `outsideLocks()`. If it leaves all
+ *   its writing to a queue worker that was started earlier, those writes are not undone.
+ * - On PostgreSQL, a query that fails outside a locked call or in `afterTransactionCommit` aborts the test's transaction.
+ * - `SET LOCAL` lasts until the test ends, and `txid_current()` is the same in every call.
+ *
+ * Limits with `typeormLock()`:
+ * - Parallel calls can fail.
+ * - `afterCommit()` callbacks never run, and the locks of nested calls stay held until the test ends.
+ * - `makeLost()` rolls back the test's whole transaction.
+ */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { setImmediate } from 'node:timers/promises';
+import type {
+  CallInTest,
+  LockTransactions,
+  TestRunner,
+  TransactionRequest,
+} from '../../contracts/lock-transactions.js';
+import { Latch } from '../../utils/promises.js';
+import { isRead } from '../../sql/sql-text-analysis.js';
+import { type OpenLevel, SingleConnection } from './single-connection.js';
+import { QueryRunnerInterceptor } from './query-runner-interceptor.js';
+
+/** An assignment, a locking clause, or a function that may write or change a setting. */
+const LASTING_EFFECT =
+  /:=|\b(?:FOR|LOCK)\b|\b(?!(?:SELECT|DISTINCT|FROM|JOIN|ON|WHERE|AND|OR|NOT|IN|ANY|EXISTS|COUNT|SUM|MIN|MAX|AVG)\b)\w+["`]?\s*\(/i;
+
+/** PostgreSQL's catalog doesn't show which tables a commit would drop. */
+const DROPPED_AT_COMMIT =
+  /\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(\w+|"[^"]+")[\s(][^;]*?\bON\s+COMMIT\s+DROP\b/gi;
+
+/** After that many, a call keeps its turn. Savepoints stay until the test ends, and thousands would fill PostgreSQL's lock table. */
+const MAX_TURNS = 10;
+
+/** How many more statements of un-awaited work, such as a `save()`, the end of a call waits for. A polling loop has no last one. */
+const MAX_LATE_STATEMENTS = 10;
+
+/** Read once, because fake timers replace the module's export. */
+const nextPass = setImmediate;
+
+const transactions = new WeakMap<TestRunner, TransactionOfTest>();
+
+let savepoints = 0;
+
+export class TransactionOfTest {
+  readonly connection: SingleConnection;
+  readonly uses: QueryRunnerInterceptor;
+
+  private constructor(
+    readonly runner: TestRunner,
+    readonly isPostgres: boolean,
+  ) {
+    this.connection = new SingleConnection("a test's own transaction", () => begin(runner, isPostgres));
+    this.uses = new QueryRunnerInterceptor(runner);
+  }
+
+  static of(runner: TestRunner, isPostgres: boolean): TransactionOfTest {
+    return transactions.getOrInsertComputed(runner, () => new TransactionOfTest(runner, isPostgres));
+  }
+
+  run<T>(configured: LockTransactions, request: TransactionRequest, work: () => Promise<T>): Promise<T> {
+    const call = new Call(this, request);
+    return this.uses.during(call, () =>
+      configured.run({ ...request, inTest: call }, () => call.runMethod(work)).finally(() => call.rollBack()),
+    );
+  }
+}
+
+/** A savepoint, and the turn at the connection. */
+interface Turn {
+  readonly begun: Promise<void>;
+  end(isCommit: boolean): Promise<void>;
+}
+
+class Call implements CallInTest {
+  private turn: Turn | undefined;
+  private turns = 0;
+  private usesOfTurn = 0;
+  private keepsTurn = false;
+  private isMethodRunning = false;
+  private isOver = false;
+  private readonly running = new Set<Promise<unknown>>();
+  private readonly temporaryTables = new Set<string>();
+  /** Runs the library's own statements in the context around the call. */
+  private readonly outside: ReturnType<typeof AsyncLocalStorage.snapshot>;
+
+  constructor(
+    private readonly test: TransactionOfTest,
+    private readonly request: TransactionRequest,
+  ) {
+    this.outside = test.uses.as(undefined, () => AsyncLocalStorage.snapshot());
+  }
+
+  async runMethod<T>(work: () => Promise<T>): Promise<T> {
+    this.isMethodRunning = true;
+    try {
+      return await work();
+    } finally {
+      this.isMethodRunning = false;
+    }
+  }
+
+  connect(): Promise<unknown> | undefined {
+    const { runner } = this.test;
+    return runner.isTransactionActive ? runner.connect() : undefined;
+  }
+
+  use<T>(send: () => Promise<T>, sql?: string): Promise<T> {
+    if (this.isOver) return send();
+    const response: Promise<T> = this.sendInTurn(send, sql).finally(() => this.running.delete(response));
+    this.running.add(response);
+    return response;
+  }
+
+  private async sendInTurn<T>(send: () => Promise<T>, sql: string | undefined): Promise<T> {
+    this.keepsTurn ||= sql === undefined || !isRead(sql) || LASTING_EFFECT.test(sql);
+    for (const [, table] of sql?.matchAll(DROPPED_AT_COMMIT) ?? []) this.temporaryTables.add(table);
+    const { begun } = (this.turn ??= this.outside(() => this.takeTurn()));
+    // TypeORM's own `connect()` for this statement is no further use. A query of a subscriber is one.
+    const use: CallInTest['use'] = (inner, text) => (text === undefined ? inner() : this.use(inner, text));
+    this.usesOfTurn += 1;
+    try {
+      await begun;
+      return await this.test.uses.as({ use }, send);
+    } catch (error) {
+      this.keepsTurn = true;
+      throw error;
+    } finally {
+      this.usesOfTurn -= 1;
+      if (!this.keepsTurn && this.usesOfTurn === 0) await this.endTurn(true);
+    }
+  }
+
+  async commit(): Promise<void> {
+    const { runner, isPostgres } = this.test;
+    await this.close();
+    if (isPostgres && runner.isTransactionActive)
+      for (const table of this.temporaryTables)
+        await this.outside(() => runner.query(`DROP TABLE IF EXISTS pg_temp.${table} CASCADE`));
+    await this.endTurn(true);
+  }
+
+  async rollBack(): Promise<void> {
+    // A method that has lost its lock can still write through the test's runner, so it is undone when it has ended.
+    if (this.isMethodRunning) return;
+    await this.close();
+    await this.endTurn(false).catch(() => undefined);
+  }
+
+  private async close(): Promise<void> {
+    for (let left = MAX_LATE_STATEMENTS; left > 0 && this.running.size > 0; left -= 1) {
+      await Promise.allSettled(this.running);
+      await nextPass();
+    }
+    this.isOver = true;
+    await Promise.allSettled(this.running);
+  }
+
+  private takeTurn(): Turn {
+    const { connection } = this.test;
+    const [begun, decision] = [new Latch<void>(), new Latch<boolean>()];
+    const hold = async (): Promise<void> => {
+      // A call that has got no turn must not wait again for each read.
+      this.keepsTurn ||= !connection.isActive || (this.turns += 1) >= MAX_TURNS;
+      begun.set();
+      if (!(await decision.promise)) throw new Error('The call has failed.');
+    };
+    // Without the call's signal, because a call that has lost its lock may still read.
+    const ended = connection.run({ ...this.request, signal: new AbortController().signal }, hold, true);
+    return {
+      begun: Promise.race([begun.promise, ended]),
+      end(isCommit: boolean): Promise<void> {
+        decision.set(isCommit);
+        return ended;
+      },
+    };
+  }
+
+  private async endTurn(isCommit: boolean): Promise<void> {
+    const { turn } = this;
+    this.turn = undefined;
+    await turn?.end(isCommit);
+  }
+}
+
+/** Not by `startTransaction()`: if the test ended during a call, its rollback would end only that savepoint. */
+async function begin(runner: TestRunner, isPostgres: boolean): Promise<OpenLevel> {
+  const send = async (sql: string): Promise<unknown> => (runner.isTransactionActive ? runner.query(sql) : []);
+  const savepoint = `SAVEPOINT locked_call_${(savepoints += 1)}`;
+  await send(savepoint);
+  return {
+    // A RELEASE would also end the savepoints of code beside the call. But nothing else ends a `SET TRANSACTION READ ONLY`.
+    async commit(): Promise<void> {
+      if (!isPostgres) return;
+      // This also fails after a failed statement, as a commit does.
+      const readOnly = (await send(
+        "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'",
+      )) as readonly unknown[];
+      if (readOnly.length > 0) await send(`RELEASE ${savepoint}`);
+    },
+    async rollBack(): Promise<void> {
+      await send(`ROLLBACK TO ${savepoint}`);
+    },
+  };
+}

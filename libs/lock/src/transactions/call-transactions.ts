@@ -1,0 +1,241 @@
+/** Begins or joins the transactions of one locked call, runs the call's work in them, and explains their failures. */
+import { LockConfigurationError, LockLostError } from '../contracts/lock-error.js';
+import {
+  ADD_TRANSACTIONS,
+  type LockTransactions,
+  type TransactionFence,
+  type TransactionRequest,
+} from '../contracts/lock-transactions.js';
+import type { HoldingCall } from '../core/call/holding-call.js';
+import { dataSourceOf, type CallTransactions, type MethodHooks } from '../core/call/transaction-port.js';
+import { currentFrame } from '../core/call-tree/frames.js';
+import type { Hold } from '../core/call-tree/hold.js';
+import { isCopyOfLoss, rolledBack } from './state/statement-failures.js';
+import type { Level } from './state/transaction-level.js';
+import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
+
+/**
+ * The transactions of one call. A call has one through `transaction: true`, or because its lock is itself a transaction, as with
+ * `typeormLock()`.
+ *
+ * The built-in data layers enter a {@link Transaction} when they begin one. A custom strategy or `LockTransactions` doesn't, so a
+ * **stand-in** takes its place. That is a `Transaction` without a connection, which keeps nested locks until the commit, and makes the
+ * commit wait for nested calls.
+ */
+export class TransactionsOfCall implements CallTransactions {
+  /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
+  private lockTransaction: Transaction | undefined;
+  /** The one stand-in for all of the call's locks that are transactions of a custom strategy. */
+  private standIn: Transaction | undefined;
+  /** The transactions in which the call's work has run, each with the call's level there. */
+  private readonly levels = new Map<Transaction, Level>();
+
+  constructor(
+    private readonly call: HoldingCall,
+    private readonly configured: LockTransactions | undefined,
+  ) {}
+
+  get failure(): Error | undefined {
+    return this.lockTransaction?.failure;
+  }
+
+  get hasWritten(): boolean {
+    return this.levels.values().some(({ rows }) => rows !== 'none');
+  }
+
+  async otherRollback(): Promise<'inside' | 'around' | undefined> {
+    for (const [{ root }, level] of this.levels) {
+      if (level.rows === 'undone') return 'inside';
+      if (level.rows === 'none') continue;
+      await root.ended.promise;
+      if (level.isUndone) return 'around';
+    }
+    return undefined;
+  }
+
+  get hooks(): MethodHooks | undefined {
+    return this.levels.keys().next().value?.link;
+  }
+
+  explain(error: unknown): unknown {
+    if (error instanceof LockLostError)
+      return error.isRolledBack || !this.isRolledBack ? error : rolledBack(error);
+    for (const [{ ending, failure }, level] of this.levels) {
+      if (failure instanceof LockLostError && isCopyOfLoss(error)) return this.explain(failure);
+      const loss = ending.isUndone(level) ? ending.explainAbortedError(error, this.call.keys[0]) : undefined;
+      if (loss !== undefined) return loss;
+    }
+    return error;
+  }
+
+  /** Whether it is certain that all work of the call was rolled back because a lock or the transaction was lost. */
+  private get isRolledBack(): boolean {
+    const { call } = this;
+    const levels = [...this.levels];
+    if (levels.length === 0) return call.isLost && call.options.transaction !== false;
+    const isUndone = levels.every(([{ ending }, level]) => ending.isUndone(level));
+    return (
+      isUndone && (call.isLost || levels.some(([{ failure, isLost }]) => isLost || failure !== undefined))
+    );
+  }
+
+  async runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T> {
+    const { call, configured } = this;
+    if (configured === undefined) throw transactionsMissing(call.label);
+    const { options } = call;
+    const request = new RequestOfCall(call);
+    let standIn: Transaction | undefined;
+    let running: Promise<T> | undefined;
+    let stopDepending: (() => void) | undefined;
+    const runToCommit = async (transaction: Transaction): Promise<T> => {
+      // A lost lock must fail the transaction. If the transaction is the call's own lock, `runInLock` has arranged that already.
+      if (transaction !== this.lockTransaction || transaction === this.standIn)
+        stopDepending = transaction.dependOn(() => [call.signal]);
+      transaction.waitForRunningCalls();
+      for (const hold of call.holds) hold.transaction = transaction;
+      const result = await (running = this.runIn(transaction, () => work(transaction.link)));
+      if (transaction.root.call === call) await transaction.settle(options.ttl);
+      // The lock must still be held before the commit. Otherwise the next holder may have read already.
+      call.assertHeld();
+      if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
+      return result;
+    };
+    try {
+      const result = await configured.run(request, () => {
+        const known = justEntered() ?? standInAround();
+        if (known !== undefined) return runToCommit(known);
+        const begun = (standIn = this.newStandIn());
+        return begun.complete(() => runToCommit(begun));
+      });
+      if (standIn !== undefined) await standIn.end(true);
+      return result;
+    } catch (error) {
+      await standIn?.end(false);
+      // If the lock is lost, the transaction ends while the method still runs. This waits for the method, whose own error wins.
+      await running;
+      throw error;
+    } finally {
+      stopDepending?.();
+    }
+  }
+
+  /**
+   * Runs work in the transaction of a lock such as `typeormLock()`. The work gets a savepoint, unless this call has begun the transaction.
+   */
+  runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T> {
+    const { call } = this;
+    const entered = justEntered();
+    if (!hold.ownsTransaction) {
+      if (entered === undefined || call.isReleasedByCaller) return work();
+      return entered.runCall(() => this.runIn(entered, work));
+    }
+    const transaction = entered ?? (this.standIn ??= this.newStandIn());
+    // The transaction notices by itself if its own lock is lost. It must be told if another lock of the call is lost, or `holdAtMost` ends.
+    if (
+      this.lockTransaction === undefined &&
+      (call.holds.length > 1 || call.options.holdAtMost !== undefined)
+    )
+      transaction.onEnd(transaction.dependOn(() => [call.signal]));
+    this.lockTransaction ??= transaction;
+    const inside = (): Promise<T> => this.runIn(transaction, work);
+    return entered === undefined ? transaction.enter(inside, true) : inside();
+  }
+
+  noteTurns(): Promise<void> | undefined {
+    const frame = levelAround();
+    return frame?.node.call === this.call ? frame.transaction.restart(frame.node) : undefined;
+  }
+
+  settle(): Promise<void> | undefined {
+    return this.lockTransaction?.settle(this.call.options.ttl);
+  }
+
+  beforeRollback(): Promise<unknown> | undefined {
+    if (this.levels.size === 0) return undefined;
+    return Promise.all(
+      this.levels.entries().map(([transaction, level]) => transaction.beforeRollback(level)),
+    );
+  }
+
+  async commit(holds: readonly Hold[]): Promise<void> {
+    const { standIn } = this;
+    if (standIn !== undefined) await standIn.complete(() => Promise.resolve());
+    for (const { granted } of holds) await granted.lease.transaction?.commit();
+    if (standIn !== undefined) await standIn.end(true);
+  }
+
+  end(): Promise<void> | undefined {
+    return this.standIn?.end(false);
+  }
+
+  private runIn<T>(transaction: Transaction, work: () => Promise<T>): Promise<T> {
+    this.levels.set(transaction, transaction.level);
+    return work();
+  }
+
+  private newStandIn(): Transaction {
+    return new Transaction({ begunBy: 'lock' }, this.call.keys[0] ?? '');
+  }
+}
+
+/**
+ * The request that `LockTransactions.run` gets. Its signal is created on demand, because a lock that is itself the transaction needs none.
+ */
+class RequestOfCall implements TransactionRequest {
+  /** The getter is defined on each instance, not on the prototype, so that a copy such as `{ ...request }` has the signal too. */
+  static readonly #SIGNAL: PropertyDescriptor = {
+    enumerable: true,
+    configurable: true,
+    get(this: RequestOfCall) {
+      return this.#call.signal;
+    },
+  };
+
+  readonly dataSource: string | undefined;
+  readonly fences: readonly TransactionFence[];
+  readonly keys: readonly string[];
+  declare readonly signal: AbortSignal;
+  readonly #call: HoldingCall;
+
+  constructor(call: HoldingCall) {
+    this.#call = call;
+    this.dataSource = dataSourceOf(call.options);
+    this.fences = fencesOf(call);
+    this.keys = call.keys;
+    Object.defineProperty(this, 'signal', RequestOfCall.#SIGNAL);
+  }
+}
+
+/**
+ * The tokens that the call writes as fences. A lock that is itself a transaction needs no fence. A token that counts in one process only,
+ * as with `memoryLock()`, means nothing to other processes, and is left out too.
+ */
+function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
+  const fences: TransactionFence[] = [];
+  for (const { granted } of holds) {
+    const { key, strategy, lease } = granted;
+    const { scope, fencing } = strategy.traits;
+    const isFence = scope === 'shared' && fencing && lease.transaction === undefined;
+    if (isFence && lease.token !== undefined) fences.push({ key, token: lease.token });
+  }
+  return fences;
+}
+
+/**
+ * The transaction whose frame is directly around the running code. A built-in data layer enters that frame before it runs a call's work.
+ */
+function justEntered(): Transaction | undefined {
+  const frame = currentFrame();
+  return frame !== undefined && isLevelFrame(frame) && frame.joinsAllQueries ? frame.transaction : undefined;
+}
+
+function standInAround(): Transaction | undefined {
+  const transaction = levelAround()?.transaction;
+  return transaction?.isOpen === true && transaction.link.source === undefined ? transaction : undefined;
+}
+
+function transactionsMissing(label: string): LockConfigurationError {
+  return new LockConfigurationError(
+    `${label} has transaction: true, but LockModule has no transactions option. ${ADD_TRANSACTIONS}`,
+  );
+}

@@ -1,0 +1,33 @@
+/**
+ * Marks **internal statements**: those of the library, and those with which a client begins and ends a savepoint. They pass the same
+ * patched methods as the application's queries. But they already have the connection, so the gate must not queue them again.
+ */
+import { currentFrame, runAt, type Frame } from '../../core/call-tree/frames.js';
+import type { Level } from './transaction-level.js';
+
+/** The frame around internal statements. `savepoint` is set if they begin or end that savepoint. */
+interface InternalFrame extends Frame {
+  readonly isOwn: true;
+  readonly savepoint: Level | undefined;
+}
+
+export function runAsInternal<T>(work: () => T, savepoint?: Level): T {
+  const frame: InternalFrame = {
+    outer: undefined,
+    node: { kind: 'step', isOver: true },
+    isOwn: true,
+    savepoint,
+  };
+  return runAt(frame, work);
+}
+
+export function internalFrame(): InternalFrame | undefined {
+  const frame = currentFrame();
+  return frame !== undefined && 'isOwn' in frame ? (frame as InternalFrame) : undefined;
+}
+
+/** Whether the running code is part of a statement that has the connection. The end of the transaction waits for such code. */
+export function hasConnection(): boolean {
+  const node = currentFrame()?.node;
+  return internalFrame() !== undefined || (node?.kind === 'step' && !node.isOver);
+}

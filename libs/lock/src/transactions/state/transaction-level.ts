@@ -1,0 +1,252 @@
+/**
+ * The state of one transaction or savepoint, and what its rollback would do to other code. `ConnectionQueue.noteQuery` records the queries
+ * here, and `SavepointStack.rollBack` reads `harmsOthers` and `possiblyWritingReads`. Read `effective` and `merged` first.
+ */
+import type { Statement } from '../../contracts/data-layer.js';
+import type { CallNode, Frame, TreeNode, Wait } from '../../core/call-tree/frames.js';
+import { Latch } from '../../utils/promises.js';
+import { mayCallAny } from '../../sql/stored-function-lookup.js';
+import { namesIn, type SqlFamily } from '../../sql/sql-text-analysis.js';
+import { effectOf, mayReadFrom, tablesWrittenBy } from '../../sql/statement-effects.js';
+import type { Savepoint } from './savepoint.js';
+
+/** Begins the savepoint of a level in the database. The caller already has the connection. */
+export type SavepointMaker = (level: Level) => Promise<Savepoint>;
+
+/**
+ * A transaction, or a savepoint in it.
+ *
+ * `parent` is the level whose code has begun this one. `enclosing` is the level that had the connection at that time, and so the level
+ * around this one in the database. The two differ if this savepoint was interleaved into that of other code: see `ConnectionQueue`.
+ */
+export class Level implements TreeNode {
+  readonly kind = 'transaction';
+  waits: Set<Wait> | undefined;
+  activeAt: number | undefined;
+  runningSteps: number | undefined;
+  /** The innermost locked call around the code that has begun this level. Undefined for a transaction that the application has begun. */
+  call: CallNode | undefined;
+  /** Undefined for the transaction itself, and until the savepoint has begun. */
+  savepoint: Savepoint | undefined;
+  /** The `tx` that the client has made for this savepoint, in its original form, before it is routed through the gate. */
+  handle: object | undefined;
+  /**
+   * The frame of the savepoint's own code. A query may use the savepoint's handle from an async context outside the transaction, as in the
+   * callback of a stream. That query then runs in this frame.
+   */
+  frame: Frame | undefined;
+  /** Resolves at the level's end: to true if it was released or committed, and to false if it was rolled back. */
+  readonly ended = new Latch<boolean>();
+  state: 'open' | 'kept' | 'undone' = 'open';
+  /**
+   * Set on the root when a transaction of the application has ended without ever having a lock. Its late work then runs as if outside any
+   * transaction, even after a rollback. The flag stays false if a level `isOrphan`, or after a rollback if a level `wasDelayed`.
+   */
+  isForgotten = false;
+  /**
+   * Whether this savepoint was rolled back from outside, while its code still runs. In `Promise.all([db.transaction(a), fails()])`, the
+   * outer rollback takes a's savepoint along.
+   */
+  isOrphan = false;
+  /** Whether the level's code has thrown, and its rollback is waiting for un-awaited queries. */
+  isFailing = false;
+  /** Whether the queue has made this level's code wait for the savepoint of other code. */
+  wasDelayed = false;
+  /**
+   * If set, the level throws this error instead of being released or committed, even if its code has caught the error. For example, a
+   * `save()` has failed after a part of its writes.
+   */
+  deferredError: Error | undefined;
+  /**
+   * Whether a request of other code has waited out its delay and run in this savepoint. Later queries of other code then needn't wait. A
+   * harmless read doesn't set the flag, and neither does a request that was admitted early to end a deadlock.
+   */
+  hasInterleavedWork = false;
+  /**
+   * Whether the settings made in this savepoint, such as a tenant, end with it. They do if the savepoint would be a transaction on a
+   * connection of its own without the lock: see `tenants/transaction-settings.ts`.
+   */
+  ownsSettings = false;
+  /** The level whose settings this savepoint inherits. Undefined if that is its parent. */
+  settingsFrom: Level | undefined;
+  /** Whether a write in this savepoint has done more than change a setting. Always false for the root. */
+  hasStored = false;
+  /**
+   * What has become of the rows that this level's code has written, also in inner savepoints that have ended. `undone` means that rows were
+   * written, and all of them were rolled back.
+   */
+  rows: 'none' | 'undone' | 'written' = 'none';
+  private readonly root: Level;
+  /** The levels whose writes a rollback of this savepoint would undo, or whose reads it would make wrong. */
+  private dependents: Set<Level> | undefined;
+  /**
+   * The tables that were written while this savepoint had the connection. An undefined entry is an unknown table. The root records none.
+   */
+  private tables: Set<string | undefined> | undefined;
+  /**
+   * The levels that have read while this savepoint had the connection. Each has the {@link namesIn} those of its reads that may call a
+   * function. Without locks, only interleaved reads are recorded. The root records none.
+   */
+  private reads: Map<Level, Set<string>> | undefined;
+
+  /** @param isManual - whether the savepoint was begun without a callback, as by `startTransaction()`, so that its code has no frame */
+  constructor(
+    readonly parent?: Level,
+    readonly enclosing?: Level,
+    readonly isManual = false,
+  ) {
+    this.root = parent?.root ?? this;
+  }
+
+  get isOver(): boolean {
+    return this.root.isForgotten || (this.root.state === 'kept' && !this.isUndone);
+  }
+
+  get hasFailed(): boolean {
+    return this.isUndone;
+  }
+
+  get isUndone(): boolean {
+    return this.state === 'undone' || this.parent?.isUndone === true;
+  }
+
+  /**
+   * Whether the level's code may still send queries after a rollback because of the library. Either the code doesn't know of the rollback
+   * ({@link isOrphan}), or the queue has delayed its queries, which would otherwise have run before the rollback.
+   */
+  get isCutOff(): boolean {
+    return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
+  }
+
+  /** The level in which this level's code sends its queries: this level while it is open, and afterwards the nearest open parent. */
+  get effective(): Level {
+    return this.parent === undefined || (this.state === 'open' && !this.isUndone)
+      ? this
+      : this.parent.effective;
+  }
+
+  /**
+   * The level whose rollback would undo the work of this one. That is this level, or after its RELEASE the level that it has merged into.
+   */
+  get merged(): Level {
+    return this.state === 'kept' && this.enclosing !== undefined ? this.enclosing.merged : this;
+  }
+
+  /**
+   * Called when a guard rejects a query. Makes the level fail at its end with the same error, and returns the error. Otherwise code that
+   * catches the error would commit without the rejected work.
+   */
+  refuse(refusal: Error): Error {
+    this.effective.deferredError ??= refusal;
+    return refusal;
+  }
+
+  /** Whether a write has run while this savepoint had the connection. Always false for the root. */
+  get hasWrites(): boolean {
+    return this.tables !== undefined;
+  }
+
+  /** Whether a statement has run in this savepoint that may have written, perhaps through a function. Always false for the root. */
+  get mayHaveWrites(): boolean {
+    return this.hasWrites || [...(this.reads?.values() ?? [])].some((queries) => queries.size > 0);
+  }
+
+  /**
+   * The reads that make a rollback of this savepoint harm other code, if they have called a function that writes. An interleaved
+   * `SELECT create_order()` would lose its write. The savepoint's own `SELECT create_order()` may have changed what interleaved code has
+   * read.
+   *
+   * A manual savepoint's own reads don't count, because the rest of its code looks like interleaved work. So a method may call such a
+   * function through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has
+   * seen the function's write.
+   */
+  get possiblyWritingReads(): readonly string[] {
+    const all = [...(this.reads ?? [])];
+    const interleaved = all.filter(([reader]) => !reader.isUndone);
+    return (this.isManual || interleaved.length === 0 ? interleaved : all).flatMap(([, queries]) => [
+      ...queries,
+    ]);
+  }
+
+  /**
+   * Whether a rollback of this savepoint undoes the work of other code, which would go on as if its work had succeeded.
+   *
+   * A manual savepoint protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint, whichever
+   * part of the method sent it.
+   */
+  get harmsOthers(): boolean {
+    return [...(this.dependents ?? [])].some((level) => !level.isUndone);
+  }
+
+  isInside(other: Level): boolean {
+    return this === other || this.parent?.isInside(other) === true;
+  }
+
+  noteWrite(by: Level, statement: Statement, family: SqlFamily = 'postgres'): void {
+    for (const table of tablesWrittenBy(statement)) {
+      (this.tables ??= new Set()).add(table);
+      this.hasStored ||= table !== undefined || effectOf(statement, family) !== 'none';
+    }
+    this.noteDependent(by);
+  }
+
+  noteRead(by: Level, statement: Statement, family?: SqlFamily): void {
+    const queries = this.queriesOf(by);
+    if (typeof statement === 'string' && mayCallAny(statement)) queries.add(namesIn(statement, family));
+  }
+
+  private queriesOf(reader: Level): Set<string> {
+    const queries = this.reads?.get(reader) ?? new Set<string>();
+    (this.reads ??= new Map()).set(reader, queries);
+    return queries;
+  }
+
+  noteDependent(level: Level): void {
+    (this.dependents ??= new Set()).add(level);
+  }
+
+  /**
+   * Whether a statement may read a table that was written in this savepoint.
+   *
+   * The library sees only the tables that a query's SQL names. So a parallel branch can read what a trigger has written in this savepoint,
+   * although that may yet be rolled back.
+   */
+  showsWritesTo(statement: Statement): boolean {
+    return [...(this.tables ?? [])].some((table) => table === undefined || mayReadFrom(statement, table));
+  }
+
+  /** Called when the savepoint was released. Its work is from then on part of the enclosing level. */
+  keep(): void {
+    this.state = 'kept';
+    this.parent?.noteRows(this.rows);
+    // A deferred error may have been set while the RELEASE was on its way. The enclosing level must then fail instead.
+    if (this.enclosing !== undefined) this.enclosing.deferredError ??= this.deferredError;
+    this.mergeIntoEnclosing();
+  }
+
+  /** Called when the savepoint's rollback begins. */
+  undo(): void {
+    this.state = 'undone';
+    if (this.rows !== 'none') this.parent?.noteRows('undone');
+  }
+
+  private noteRows(rows: Level['rows']): void {
+    if (this.rows !== 'written' && rows !== 'none') this.rows = rows;
+  }
+
+  /** Moves the recorded tables, reads and dependents to the enclosing level. Drops them if that is the root, which records none. */
+  mergeIntoEnclosing(): void {
+    const { enclosing, tables = [], dependents = [], reads = [] } = this;
+    this.tables = this.dependents = this.reads = undefined;
+    this.hasInterleavedWork = false;
+    if (enclosing?.parent === undefined) return;
+    enclosing.hasStored ||= this.hasStored;
+    for (const table of tables) (enclosing.tables ??= new Set()).add(table);
+    for (const level of dependents) if (!level.isUndone) enclosing.noteDependent(level.effective);
+    for (const [reader, queries] of reads) {
+      if (reader.isUndone) continue;
+      const ofEnclosing = enclosing.queriesOf(reader.effective);
+      for (const query of queries) ofEnclosing.add(query);
+    }
+  }
+}
