@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
-import { DataSource } from 'typeorm';
+import { DataSource, type EntityManager } from 'typeorm';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
@@ -39,6 +39,27 @@ describeWithTwin('MariaDB', 'the rollback after a throw', (bench) => {
       await locked(() => outcome(bench.dataSource.transaction(saveAndThrow)));
       expect([await saving, await stored()]).toEqual(['fine', 0]);
     });
+
+    it.each([1, 2, 3])(
+      'waits for a transaction() of %i queries, also if each response is there at the next tick',
+      async (count) => {
+        const queries = async (manager: EntityManager) => {
+          for (let sent = 0; sent < count; sent += 1) await manager.query('SELECT 1');
+        };
+        // As on a busy machine, the server responds while this process is paused.
+        const pause = () => {
+          Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
+          pausing = setImmediate(pause);
+        };
+        let pausing = setImmediate(pause);
+        const beginAndThrow = () => {
+          saving = outcome(bench.dataSource.transaction(queries));
+          return Promise.reject(new RangeError('declined'));
+        };
+        await outcome(locked(beginAndThrow)).finally(() => clearImmediate(pausing));
+        expect(await saving).toBe('fine');
+      },
+    );
 
     it('lets no read of a parallel branch into a savepoint whose query has failed', async () => {
       const failing = async () => {

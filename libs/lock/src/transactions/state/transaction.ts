@@ -594,12 +594,15 @@ export class Transaction implements TransactionScope {
     const deadline = performance.now() + MAX_QUERY_LOOP_MS;
     level.isFailing = true;
     while (this.isOpen && !level.isUndone) {
+      const { activeAt } = level;
       // Waits for two ticks, because an inner savepoint lets one tick go by before it requests its RELEASE.
       await nextImmediate().then(() => nextImmediate());
       this.stopStreams(level);
       const left = deadline - performance.now();
-      if (left <= 0 || !(this.queue.hasWorkIn(level) || this.pendingWork?.hasOperationIn(level))) break;
-      await this.nextChange(left);
+      if (left <= 0) break;
+      if (this.queue.hasWorkIn(level) || this.pendingWork?.hasOperationIn(level)) await this.nextChange(left);
+      // On a busy machine, a whole query can fit into those two ticks. Its savepoint may then be in the pause before its RELEASE.
+      else if (level.activeAt === activeAt) break;
     }
     level.isFailing = false;
   }
