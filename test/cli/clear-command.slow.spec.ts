@@ -14,7 +14,7 @@ import { command } from '../managed/support';
 import { cachePassword } from '../support/servers/mysql-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { StatementProxy } from '../support/statement-proxy';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { lockIdentity } from '../../libs/lock/src/sql/lock-table';
 import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
@@ -45,7 +45,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
     const strategy = bench.strategy();
     let token = 0;
     for (const key of keys) {
-      const lease = await strategy.acquire(wish(key, { holdAtLeast: isPostgres ? 600_000 : 0 }));
+      const lease = await strategy.acquire(lockRequest(key, { holdAtLeast: isPostgres ? 600_000 : 0 }));
       token = lease.token ?? 0;
       await lease.transaction?.commit();
       await lease.release();
@@ -134,8 +134,8 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
   it('leaves the rows of holders and of holdAtLeast, and says why', async () => {
     await leaveRows('free', 'held');
     const strategy = bench.strategy();
-    await (await strategy.acquire(wish('job', { holdAtLeast: 600_000 }))).release();
-    const holder = await strategy.acquire(wish('held', { ttl: 600_000 }));
+    await (await strategy.acquire(lockRequest('job', { holdAtLeast: 600_000 }))).release();
+    const holder = await strategy.acquire(lockRequest('held', { ttl: 600_000 }));
 
     const { code, printed } = await clear('--yes');
 
@@ -145,7 +145,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
     );
     expect(await names()).toEqual(['held', 'job']);
     for (const key of ['held', 'job']) {
-      expect(await outcome(bench.strategy().acquire(wish(key, { waitTime: 0 })))).toBe('LOCK_BUSY');
+      expect(await outcome(bench.strategy().acquire(lockRequest(key, { waitTime: 0 })))).toBe('LOCK_BUSY');
     }
     await holder.release();
     expect(JSON.parse((await clear('--yes', '--json')).printed)).toEqual({
@@ -158,7 +158,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
 
   if (!isPostgres) {
     it('reports the first holder of a key, whose row may be uncommitted', async () => {
-      const holder = await bench.strategy().acquire(wish('new', { ttl: 600_000 }));
+      const holder = await bench.strategy().acquire(lockRequest('new', { ttl: 600_000 }));
       const { code, printed } = await clear('--yes', '--json');
       expect([code, JSON.parse(printed)]).toMatchObject([4, { deleted: 0, left: { locked: 1 } }]);
       await holder.release();
@@ -166,7 +166,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
   }
 
   it('leaves a claimed tick, and succeeds', async () => {
-    await (await bench.strategy().acquire(wish('@tick:1-2:job', { holdAtLeast: 600_000 }))).release();
+    await (await bench.strategy().acquire(lockRequest('@tick:1-2:job', { holdAtLeast: 600_000 }))).release();
     expect(await clear('--yes')).toMatchObject({
       code: 0,
       printed: expect.stringContaining('1 row with a claimed tick') as string,
@@ -216,7 +216,7 @@ describeOnDatabases('clear-typeorm', (bench, isPostgres, isMysql) => {
     const work = async (strategy: LockStrategy): Promise<void> => {
       await sleep(Math.random() * 50);
       const lease = await strategy.acquire(
-        wish('stock:1', { waitTime: 60_000, ttl: 60_000, holdAtLeast: isPostgres ? 1 : 0 }),
+        lockRequest('stock:1', { waitTime: 60_000, ttl: 60_000, holdAtLeast: isPostgres ? 1 : 0 }),
       );
       mostHolders = Math.max(mostHolders, (holders += 1));
       tokens.push(lease.token ?? 0);

@@ -7,7 +7,7 @@ import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import { describeOnSql, query } from '../support/sql-locks';
-import { outcome, wish } from '../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { DAY, itKeepsJobRecords, newId, textsIn } from './job-store.cases';
 
 const storeOf = (strategy: LockStrategy): JobStore => jobStoreOf(strategy) as JobStore;
@@ -48,7 +48,7 @@ describeOnSql('the records of jobs', (scene) => {
     const proxy = await scene.openProxy();
     const strategy = await locks.open({ url: proxy.url, timeout: 60_000, idleTimeout: Infinity });
 
-    await (await strategy.acquire(wish('stock:1'))).release();
+    await (await strategy.acquire(lockRequest('stock:1'))).release();
     expect([proxy.opened, proxy.sent.filter((text) => text.includes('lock_job'))]).toEqual([2, []]);
 
     expect(await storeOf(strategy).list()).toEqual([]);
@@ -81,7 +81,7 @@ describeOnSql('the records of jobs', (scene) => {
     await expect(store.list()).rejects.toMatchObject(refusal);
     await migrate('jobs');
     await expect(store.read(newId())).rejects.toMatchObject(refusal);
-    expect(await outcome(strategy.acquire(wish('job')))).toBe('fine');
+    expect(await outcome(strategy.acquire(lockRequest('job')))).toBe('fine');
     await migrate('jobs', user);
 
     expect(await store.replace(newId(), undefined, 'a', DAY)).toBe(true);
@@ -114,7 +114,7 @@ describeOnSql('the records of jobs', (scene) => {
     const reading = outcome(storeOf(strategy).read(newId()));
     await eventually('it was sent', () => proxy.pending === 0);
 
-    const lease = await strategy.acquire(wish('stock:1'));
+    const lease = await strategy.acquire(lockRequest('stock:1'));
     await lease.extend(60_000);
     await lease.release();
 

@@ -29,7 +29,7 @@ import { cachePassword } from '../support/servers/mysql-server';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { pass } from './live-page';
 
@@ -193,7 +193,7 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
     );
     const leases = sqlLock({ url: bench.server.url })({ strategy: 'sql', get: () => undefined as never });
     endings.push(() => leases.close?.());
-    await leases.acquire(wish('report', { ttl: 900_000 }));
+    await leases.acquire(lockRequest('report', { ttl: 900_000 }));
     expect((await listOfCommand()).locks.map(({ key }) => key)).toEqual(['order:3', 'report']);
     for (const key of ['order:3', 'report'])
       expect((await run('release', key, '--yes')).printed).toMatch(/^Released/);
@@ -253,7 +253,7 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
   });
 
   it('are not said to have changed hands if their process posts nothing', async () => {
-    const lease = await bench.strategy().acquire(wish('import', { ttl: 900_000 }));
+    const lease = await bench.strategy().acquire(lockRequest('import', { ttl: 900_000 }));
     const { watch } = await server();
     expect(await watch.release('import', lease.token ?? 0)).toBe('unknown');
     expect(await watch.lock('import')).toMatchObject({ mayRelease: false, releasedBy: 'forceRelease' });
@@ -261,7 +261,7 @@ describeOnDatabases('the troubled locks of another server with typeormLock', (be
   });
 
   it('are not called free by the command if calls wait for such a process', async () => {
-    const lease = await bench.strategy().acquire(wish('order:1', { ttl: 900_000 }));
+    const lease = await bench.strategy().acquire(lockRequest('order:1', { ttl: 900_000 }));
     const { locks, orders } = await server();
     const waiter = outcome(orders.pay(1, () => Promise.resolve()));
     await eventually('it waits', async () => (await locks.list()).locks.length === 1);

@@ -5,7 +5,7 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LeaseTable } from '../../libs/lock/src/sql/lease-table';
 import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
-import { DATABASES, outcome, wish } from '../support/typeorm/lock-bench';
+import { DATABASES, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { LivePage, pass } from './live-page';
 
@@ -64,7 +64,7 @@ describe.each(DATABASES)('the calls of another server with sqlLock on $database'
   it('get no all-clear and no exact count if their server posts no notices', async () => {
     const silent = sqlLock({ url: live.store.url })({ strategy: 'default', get: () => undefined as never });
     try {
-      await silent.acquire(wish('job:export:1', LONG));
+      await silent.acquire(lockRequest('job:export:1', LONG));
       await live.sql('UPDATE distributed_lock_lease SET taken_at = taken_at - 60000');
       const looking = await live.start(Exports);
       await live.open(looking);

@@ -2,7 +2,7 @@ import type { QueryRunner } from 'typeorm';
 import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { tagComment } from '../../libs/lock/src/sql/postgres/postgres';
 import { eventually } from '../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { Stock } from '../support/typeorm/stock.entity';
 
@@ -57,7 +57,7 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
 
   if (isPostgres)
     it('has a cancellation that spares a session with any other wait, such as for a replica', async () => {
-      const { adminStatements: oversight } = new LockDatabase(contextOf(bench.dataSource)).dialect;
+      const { adminStatements } = new LockDatabase(contextOf(bench.dataSource)).dialect;
       const sleeper = outcome(bench.dataSource.query(`${tagComment('spared')} SELECT pg_sleep(600)`));
       const asleep = "FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
       await eventually(
@@ -65,7 +65,7 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
         async () => (await bench.dataSource.query<unknown[]>(`SELECT ${asleep}`)).length > 0,
       );
       const cancelled = await bench.dataSource.query<unknown[]>(
-        oversight.cancelAbandoned?.('spared') as string,
+        adminStatements.cancelAbandoned?.('spared') as string,
       );
       await bench.dataSource.query(`SELECT pg_cancel_backend(pid) ${asleep}`);
       await sleeper;
@@ -81,16 +81,18 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
       await block('distributed_lock');
       const others = [
         outcome(dataSource.query('SELECT count(*) FROM distributed_lock')),
-        outcome(strategy.acquire(wish('patient', { waitTime: 600_000 })).then((lease) => lease.release())),
+        outcome(
+          strategy.acquire(lockRequest('patient', { waitTime: 600_000 })).then((lease) => lease.release()),
+        ),
       ];
       const caller = new AbortController();
       const aborted = outcome(
-        strategy.acquire(wish('aborted', { waitTime: 600_000, signal: caller.signal })),
+        strategy.acquire(lockRequest('aborted', { waitTime: 600_000, signal: caller.signal })),
       );
       await untilWaiting(3);
 
       caller.abort(new Error('gone'));
-      await expect(strategy.acquire(wish('hasty', { waitTime: 100 }))).rejects.toThrow();
+      await expect(strategy.acquire(lockRequest('hasty', { waitTime: 100 }))).rejects.toThrow();
       expect(await aborted).toBe('gone');
 
       await untilWaiting(2);
@@ -101,7 +103,7 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
     it("keeps no session that was to create a row for an application's transaction", async () => {
       const { dataSource, strategy } = await connected();
       await block('distributed_lock');
-      const call = dataSource.transaction(() => strategy.acquire(wish('inside', { waitTime: 100 })));
+      const call = dataSource.transaction(() => strategy.acquire(lockRequest('inside', { waitTime: 100 })));
       await expect(call).rejects.toThrow();
       await untilWaiting(0);
     });
@@ -109,9 +111,11 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
     it('is named if its waiters have all connections for locks', async () => {
       const { strategy } = await connected({ maxConnections: 1 });
       await block('distributed_lock');
-      const first = strategy.acquire(wish('first', { waitTime: 600_000 })).then((lease) => lease.release());
+      const first = strategy
+        .acquire(lockRequest('first', { waitTime: 600_000 }))
+        .then((lease) => lease.release());
       await untilWaiting(1);
-      const error = await strategy.acquire(wish('second', { waitTime: 100 })).catch(String);
+      const error = await strategy.acquire(lockRequest('second', { waitTime: 100 })).catch(String);
       await unblock();
       await first;
       expect(error).toMatch(new RegExp(`raise maxConnections.*${ADVICE}`));
@@ -120,7 +124,7 @@ describeOnDatabases('a blocked table', (bench, isPostgres) => {
     it('is named if it is the table of a mapped entity', async () => {
       const { dataSource, strategy } = await connected({ resources: { stock: Stock } });
       await block(dataSource.getMetadata(Stock).tableName);
-      await expect(strategy.acquire(wish('stock:1', { waitTime: 100 }))).rejects.toThrow(ADVICE);
+      await expect(strategy.acquire(lockRequest('stock:1', { waitTime: 100 }))).rejects.toThrow(ADVICE);
       await untilWaiting(0);
     });
 

@@ -7,7 +7,7 @@ import { startPostgres, type PostgresServer } from '../support/servers/postgres-
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { query } from '../support/sql-locks';
 import { TcpProxy } from '../support/tcp-proxy';
-import { LockBench, outcome, wish } from '../support/typeorm/lock-bench';
+import { LockBench, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 
 const bench = new LockBench();
@@ -83,8 +83,8 @@ describe.each<[string, Record<string, string>, number]>([
       const options = { resources: { stock: Stock }, connectTimeout: 60_000 };
       const source = await open();
       const [one, other] = [bench.strategy(options, await open()), bench.strategy(options, source)];
-      const ask = (waitTime: number) => other.acquire(wish('stock:1', { waitTime, holdAtLeast }));
-      await one.acquire(wish('stock:1', { holdAtLeast, ttl: 600_000 }));
+      const ask = (waitTime: number) => other.acquire(lockRequest('stock:1', { waitTime, holdAtLeast }));
+      await one.acquire(lockRequest('stock:1', { holdAtLeast, ttl: 600_000 }));
       expect([await outcome(ask(0)), await outcome(ask(50))]).toEqual(['LOCK_BUSY', 'LOCK_BUSY']);
       await source.transaction(async (manager) => {
         expect(await outcome(ask(50))).toBe('LOCK_BUSY');
@@ -92,7 +92,7 @@ describe.each<[string, Record<string, string>, number]>([
       });
       expect(await other.inspect?.('stock:1')).toMatchObject({ held: true });
       expect(await other.forceRelease?.('stock:1')).toBe(true);
-      const lease = await other.acquire(wish('stock:1'));
+      const lease = await other.acquire(lockRequest('stock:1'));
       expect(await lease.transaction?.run(() => source.query(READ))).toEqual([{ quantity: 0 }]);
       await lease.release();
     },
@@ -104,7 +104,7 @@ describe.each<[string, Record<string, string>, number]>([
     const lock = bench.strategy({ connectTimeout: 30_000 }, await bench.openDataSource({ more: { url } }));
     await lock.connect?.();
     proxy.makeStale('reset after delivery');
-    const ended = await outcome(lock.acquire(wish('orphan')));
+    const ended = await outcome(lock.acquire(lockRequest('orphan')));
     await bench.clear().finally(() => proxy.close());
     expect([ended, /degenerat/.test(pgpool.output)]).toEqual(['fine', false]);
   });
@@ -127,7 +127,7 @@ describe('without Pgpool-II', () => {
     });
     const [lock, transactions] = [bench.strategy({}, source), bench.transactions({}, source)];
     await lock.connect?.();
-    await (await lock.acquire(wish('first'))).release();
+    await (await lock.acquire(lockRequest('first'))).release();
     await transactions.connect?.();
     const before = sent.length;
     await transactions.run(WITHOUT_FENCES, () => Promise.resolve());

@@ -1,5 +1,5 @@
 import type { LockStrategy } from 'nestjs-distributed-lock';
-import { Masters, outcome, wish } from '../support/masters';
+import { Masters, outcome, lockRequest } from '../support/masters';
 import { TcpProxy } from '../support/tcp-proxy';
 import { lockOnce, useStrategies } from './support';
 
@@ -29,7 +29,7 @@ describe('a non-waiting call of quorumLock', () => {
   it.each(['closed', 'reset', 'reset after delivery'] as const)(
     'gets its lock when all connections are %s',
     async (way) => {
-      const request = wish({ ttl: 600_000 });
+      const request = lockRequest({ ttl: 600_000 });
       for (const proxy of proxies) proxy.makeStale(way);
       await lock.acquire(request);
       expect(await outcome((await masters.lock()).acquire(request))).toBe('LOCK_BUSY');
@@ -39,7 +39,7 @@ describe('a non-waiting call of quorumLock', () => {
   it('is busy on the new connections when another process holds the lock', async () => {
     await masters.occupy('held', ['other', 'other', 'other']);
     for (const proxy of proxies) proxy.makeStale('reset');
-    expect(await outcome(lock.acquire(wish({ key: 'held' })))).toBe('LOCK_BUSY');
+    expect(await outcome(lock.acquire(lockRequest({ key: 'held' })))).toBe('LOCK_BUSY');
   });
 
   it('leaves nodes that have become replicas', async () => {
@@ -48,7 +48,7 @@ describe('a non-waiting call of quorumLock', () => {
       proxies[index].target = server;
       await masters.servers[index].ask('REPLICAOF', server.host, String(server.port));
     }
-    const result = await outcome(lock.acquire(wish({ ttl: 600_000 })));
+    const result = await outcome(lock.acquire(lockRequest({ ttl: 600_000 })));
     await masters.closeLocks();
     await next.stop();
     expect(result).toBe('granted');

@@ -2,7 +2,7 @@ import { Cluster, Redis } from 'ioredis';
 import type { LockStrategy } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { eventually } from '../support/eventually';
-import { outcome, wish } from '../support/masters';
+import { outcome, lockRequest } from '../support/masters';
 import { startRedisCluster } from '../support/servers/redis-cluster';
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
 import { STALE_WAYS, TcpProxy } from '../support/tcp-proxy';
@@ -53,7 +53,12 @@ describe('a non-waiting call of redisLock', () => {
 
   // The call comes before the process reads that the connection is closed, as after a pause.
   it.each(STALE_WAYS)('gets one grant with a higher token when its connection is %s', async (way) => {
-    const requests = [wish(), wish({ holdAtLeast: 60_000 }), wish({ limit: 2 }), wish({ limit: 20 })];
+    const requests = [
+      lockRequest(),
+      lockRequest({ holdAtLeast: 60_000 }),
+      lockRequest({ limit: 2 }),
+      lockRequest({ limit: 20 }),
+    ];
     const before = await other.acquire(requests[0]);
     await before.release();
     proxy.makeStale(way);
@@ -65,12 +70,12 @@ describe('a non-waiting call of redisLock', () => {
       expect((await other.inspect?.(key))?.holders).toMatchObject([{ token: leases[index].token }]);
       await leases[index].release();
     }
-    const later = await Promise.all(requests.map(({ key }) => outcome(other.acquire(wish({ key })))));
+    const later = await Promise.all(requests.map(({ key }) => outcome(other.acquire(lockRequest({ key })))));
     expect(later).toEqual(['granted', 'LOCK_BUSY', 'granted', 'granted']);
   });
 
   it('is busy on the new connection when another process holds the lock', async () => {
-    const request = wish({ ttl: 60_000 });
+    const request = lockRequest({ ttl: 60_000 });
     await other.acquire(request);
     proxy.makeStale('reset');
     expect(await outcome(lock.acquire(request))).toBe('LOCK_BUSY');
@@ -78,7 +83,7 @@ describe('a non-waiting call of redisLock', () => {
 
   it('fails at the first refused connection when Redis is down', async () => {
     proxy.makeStale('reset');
-    const call = lock.acquire(wish());
+    const call = lock.acquire(lockRequest());
     await proxies.pop()?.close();
     await expect(call).rejects.toMatchObject({ cause: { cause: { code: 'ECONNREFUSED' } } });
   });
@@ -87,7 +92,7 @@ describe('a non-waiting call of redisLock', () => {
     const clients = async () => (await server.ask('CLIENT', 'LIST')).match(/^id=\d+(?=.*name=nestjs)/gm);
     const [before, { opened }] = [await clients(), proxy];
     server.pause();
-    const call = lock.acquire(wish({ waitTime: 20_000 }));
+    const call = lock.acquire(lockRequest({ waitTime: 20_000 }));
     await eventually('it tries another connection', () => proxy.opened > opened).finally(() =>
       server.resume(),
     );
@@ -99,15 +104,16 @@ describe('a non-waiting call of redisLock', () => {
     const client = new Redis(urlOf(proxy), { lazyConnect: true });
     const locks = [lock, await start(redisLock({ client }))];
     const next = (proxy.target = await failOver(server));
-    for (const each of locks) expect(await outcome(each.acquire(wish({ ttl: 60_000 })))).toBe('granted');
+    for (const each of locks)
+      expect(await outcome(each.acquire(lockRequest({ ttl: 60_000 })))).toBe('granted');
     await next.stop();
   });
 
   it('fails while the address leads to a replica, and not after it has moved', async () => {
     const next = await failOver(server);
-    await expect(lock.acquire(wish())).rejects.toThrow('is a replica');
+    await expect(lock.acquire(lockRequest())).rejects.toThrow('is a replica');
     proxy.target = next;
-    expect(await outcome(lock.acquire(wish()))).toBe('granted');
+    expect(await outcome(lock.acquire(lockRequest()))).toBe('granted');
     await next.stop();
   });
 
@@ -148,7 +154,7 @@ it('finds the new master of a Cluster when the old one died unnoticed', async ()
   await servers[1].ask('CLUSTER', 'FAILOVER', 'TAKEOVER');
   await eventually('it is master', async () => /role:master/.test(await servers[1].ask('INFO')));
   await eventually('it serves', async () => /cluster_state:ok/.test(await servers[1].ask('CLUSTER', 'INFO')));
-  expect(await outcome(lock.acquire(wish()))).toBe('granted');
+  expect(await outcome(lock.acquire(lockRequest()))).toBe('granted');
   await lock.close?.();
   await cluster.stop();
 });

@@ -1,7 +1,7 @@
 import type { LockStrategy } from 'nestjs-distributed-lock';
 import { query } from '../support/sql-locks';
 import { TcpProxy } from '../support/tcp-proxy';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 
 const ONCE = { waitTime: 0, ttl: 600_000 };
 
@@ -14,7 +14,7 @@ describeOnDatabases('a non-waiting call of typeormLock', (bench, isPostgres, isM
       more: { url: Object.assign(new URL(bench.server.url), { port: proxy.port }).href },
     });
     const lock = bench.strategy({ connectTimeout: 60_000 }, dataSource);
-    await (await lock.acquire(wish('first'))).release();
+    await (await lock.acquire(lockRequest('first'))).release();
     const runners = [1, 2, 3].map(() => dataSource.createQueryRunner());
     await Promise.all(runners.map((runner) => runner.query(statement)));
     await Promise.all(runners.map((runner) => runner.release()));
@@ -33,21 +33,21 @@ describeOnDatabases('a non-waiting call of typeormLock', (bench, isPostgres, isM
   ] as const)('gets its lock when the pool is %s, with holdAtLeast %i', async (way, holdAtLeast) => {
     const [lock, key] = [await open(), `${way}:${holdAtLeast}`];
     proxy.makeStale(way);
-    await lock.acquire(wish(key, { ...ONCE, holdAtLeast }));
-    expect(await outcome(bench.strategy().acquire(wish(key, ONCE)))).toBe('LOCK_BUSY');
+    await lock.acquire(lockRequest(key, { ...ONCE, holdAtLeast }));
+    expect(await outcome(bench.strategy().acquire(lockRequest(key, ONCE)))).toBe('LOCK_BUSY');
   });
 
   it('is busy when another process holds the lock, also behind a call of its own', async () => {
     const lock = await open();
-    const held = await bench.strategy().acquire(wish('held', ONCE));
+    const held = await bench.strategy().acquire(lockRequest('held', ONCE));
     proxy.makeStale('reset');
-    const calls = [1, 2].map(() => outcome(lock.acquire(wish('held', ONCE))));
+    const calls = [1, 2].map(() => outcome(lock.acquire(lockRequest('held', ONCE))));
     expect([await Promise.all(calls), held.signal.aborted]).toEqual([['LOCK_BUSY', 'LOCK_BUSY'], false]);
   });
 
   it('leaves connections that have become read-only', async () => {
     const lock = await open(`SET SESSION ${isPostgres ? 'CHARACTERISTICS AS ' : ''}TRANSACTION READ ONLY`);
-    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 
   // The account may not change that setting.
@@ -69,10 +69,10 @@ describeOnDatabases('a non-waiting call of typeormLock', (bench, isPostgres, isM
     await setNewSessions(true);
     proxy.makeStale('reset');
     const { opened } = proxy;
-    const refused = await outcome(lock.acquire(wish('job', ONCE)));
+    const refused = await outcome(lock.acquire(lockRequest('job', ONCE)));
     await setNewSessions(false);
     expect([refused, proxy.opened - opened]).toEqual(['LOCK_UNAVAILABLE', 1]);
-    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 });
 

@@ -8,7 +8,7 @@ import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { Client } from 'pg';
 import { Sequelize } from 'sequelize';
 import { eventually } from '../support/eventually';
-import { wish } from '../support/masters';
+import { lockRequest } from '../support/masters';
 import { startWithOrm } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
 import { startMariadb } from '../support/servers/mariadb-server';
@@ -24,7 +24,7 @@ const { start, warnings } = useStrategies();
 const WITHOUT_TLS = '?allowPublicKeyRetrieval=true';
 
 async function failureOf(factory: LockStrategyFactory): Promise<string> {
-  const error = await (await start(factory)).acquire(wish()).catch((thrown: unknown) => thrown);
+  const error = await (await start(factory)).acquire(lockRequest()).catch((thrown: unknown) => thrown);
   expect(error).toMatchObject({ code: 'LOCK_UNAVAILABLE' });
   return (error as Error).message;
 }
@@ -121,7 +121,7 @@ describeOnDatabases('sqlLock', (bench, isPostgres) => {
     await lockOnce(strategy);
     await bench.server.kill();
     try {
-      await expect(strategy.acquire(wish())).rejects.toThrow(/Calls work again when [\w ]+ does\.$/);
+      await expect(strategy.acquire(lockRequest())).rejects.toThrow(/Calls work again when [\w ]+ does\.$/);
       expect(await failureOf(sqlLock({ url: bench.server.url }))).toMatch(/work again.* check the address/);
     } finally {
       await bench.server.restart();
@@ -138,7 +138,7 @@ it('names the right that forceRelease lacks if the login takes a role', async ()
     );
     const url = Object.assign(new URL(bench.server.url), { username: 'visitor', password: 'right' }).href;
     const strategy = bench.strategy({}, await bench.openDataSource({ more: { url } }));
-    const request = wish();
+    const request = lockRequest();
     const lease = await strategy.acquire(request);
     await expect(strategy.forceRelease?.(request.key)).rejects.toMatchObject({
       code: 'LOCK_CONFIGURATION',
@@ -221,7 +221,7 @@ describe('a server that answers', () => {
       );
     });
     const ofSql = await failureOf(sqlLock({ url: bench.server.url }));
-    const ofTypeorm = await bench.strategy({}, dataSource).acquire(wish()).catch(String);
+    const ofTypeorm = await bench.strategy({}, dataSource).acquire(lockRequest()).catch(String);
     await runner.release();
     expect(ofSql).toMatch(
       /too many clients already\. Calls work again when PostgreSQL has a free connection\.$/,

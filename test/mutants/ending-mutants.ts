@@ -38,7 +38,7 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
     'takes an unanswered COMMIT for a refused one',
     [
       'transactions/state/transaction-ending',
-      "if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;",
+      "if (rollbackExtentOf(error, lockedFamily) !== 'unknown') return error;",
       'return error;',
     ],
     ['MariaDB', 'does not say "rolled back" when the answer to its COMMIT is lost'],

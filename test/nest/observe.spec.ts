@@ -38,7 +38,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { blocksOf } from '../docs/page';
 import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { anyPostgres, LockBench, outcome, wish } from '../support/typeorm/lock-bench';
+import { anyPostgres, LockBench, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 import { closeObserved, decline, startObserved } from './observed-application';
 
@@ -373,10 +373,10 @@ describe('TestLocks behind a proxy', () => {
   it('forget a holdAtLeast when their last application closes', async () => {
     const locks = new TestLocks();
     const strategy = new Proxy(locks.nextStrategy(), {});
-    await (await strategy.acquire(wish('settle', { holdAtLeast: 3_600_000 }))).release();
+    await (await strategy.acquire(lockRequest('settle', { holdAtLeast: 3_600_000 }))).release();
     await strategy.close?.();
     const next = locks.nextStrategy();
-    expect(await outcome(next.acquire(wish('settle', { waitTime: 0 })))).toBe('fine');
+    expect(await outcome(next.acquire(lockRequest('settle', { waitTime: 0 })))).toBe('fine');
     await next.close?.();
   });
 });

@@ -1,6 +1,6 @@
 import { runCommand } from '../../libs/lock/src/cli/command-dispatcher';
 import { describeOnSql } from '../support/sql-locks';
-import { outcome, wish } from '../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../support/typeorm/lock-bench';
 import {
   creationIn,
   insertRow,
@@ -84,15 +84,17 @@ describeOnSql('the lease table', (scene) => {
 
       it('counts on from a free lock', async () => {
         await restore(HOUR);
-        expect((await (await open()).acquire(wish('free', { waitTime: 0 }))).token).toBe(LAST_TOKEN + 1);
+        expect((await (await open()).acquire(lockRequest('free', { waitTime: 0 }))).token).toBe(
+          LAST_TOKEN + 1,
+        );
       });
 
       it.each(['held', 'job'])('keeps "%s" closed until it is released by force', async (key) => {
         await restore(HOUR);
         const strategy = await open();
-        expect(await outcome(strategy.acquire(wish(key, { waitTime: 0 })))).toBe('LOCK_BUSY');
+        expect(await outcome(strategy.acquire(lockRequest(key, { waitTime: 0 })))).toBe('LOCK_BUSY');
         expect(await strategy.forceRelease(key)).toBe(true);
-        expect((await strategy.acquire(wish(key))).token).toBeGreaterThan(LAST_TOKEN);
+        expect((await strategy.acquire(lockRequest(key))).token).toBeGreaterThan(LAST_TOKEN);
       });
 
       it('keeps a released lock for its waiter until the reservation ends', async () => {
@@ -104,13 +106,13 @@ describeOnSql('the lease table', (scene) => {
           scene.url,
           `UPDATE distributed_lock_lease SET next_until = ${ends} WHERE next_until > 0`,
         );
-        await strategy.acquire(wish('wanted'));
+        await strategy.acquire(lockRequest('wanted'));
         expect(Date.now()).toBeGreaterThanOrEqual(ends);
       });
 
       it.each(CLOSED)('grants "%s" when its lease ends, with a higher token', async (key) => {
         const ends = await restore(500);
-        expect((await (await open()).acquire(wish(key))).token).toBeGreaterThan(LAST_TOKEN);
+        expect((await (await open()).acquire(lockRequest(key))).token).toBeGreaterThan(LAST_TOKEN);
         expect(Date.now()).toBeGreaterThanOrEqual(ends);
       });
     },

@@ -22,7 +22,7 @@ import { runStatements } from '../../libs/lock/src/sql/statement-script';
 import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';
 import { requireServer } from '../support/servers/server-package';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import {
   insertRow,
   LAST_RELEASE,
@@ -164,7 +164,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
   }
 
   async function tokenOf(strategy: LockStrategy, key: string, request?: Partial<LockRequest>) {
-    const lease = await strategy.acquire(wish(key, request));
+    const lease = await strategy.acquire(lockRequest(key, request));
     await lease.transaction?.commit();
     await lease.release();
     return Number(lease.token);
@@ -287,7 +287,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       const dataSource = await open({ url: user.url });
       const strategy = bench.strategy({}, dataSource);
       await strategy.connect?.();
-      await strategy.acquire(wish('정산:서울', { holdAtLeast: 60_000 }));
+      await strategy.acquire(lockRequest('정산:서울', { holdAtLeast: 60_000 }));
       expect(await tokenOf(strategy, '정산:부산')).toBeGreaterThan(0);
       expect((await strategy.inspect?.('정산:서울'))?.held).toBe(true);
       expect(await strategy.forceRelease?.('정산:서울')).toBe(true);
@@ -325,7 +325,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     it('follows the server when the data source has the other type', async () => {
       const other = { type: isMysql ? 'mariadb' : 'mysql' };
       await migrate(new Install(), 'up', other);
-      await (await strategyOn(other)).acquire(wish('held'));
+      await (await strategyOn(other)).acquire(lockRequest('held'));
       expect((await (await strategyOn(other)).inspect?.('held'))?.held).toBe(true);
       expect(await (await strategyOn(other)).forceRelease?.('held')).toBe(true);
       expect(await fence(await open(other), 'fenced', 1)).toBe('fine');
@@ -440,7 +440,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     let isOver = false;
     const contend = async (strategy: LockStrategy) => {
       while (!isOver) {
-        const lease = await strategy.acquire(wish('hot'));
+        const lease = await strategy.acquire(lockRequest('hot'));
         expect((inside += 1)).toBe(1);
         tokens.push(Number(lease.token));
         await new Promise((resolve) => setTimeout(resolve, 10));
@@ -474,7 +474,7 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     await sql(`CREATE SCHEMA "Shop's"; CREATE SCHEMA third; ${await script('--schema', 'third')}`);
     await migrate(new Install(), 'up', own);
     const strategies = await Promise.all([{}, { schema: 'third' }, own].map(strategyOn));
-    for (const strategy of strategies) await strategy.acquire(wish('report', { waitTime: 0 }));
+    for (const strategy of strategies) await strategy.acquire(lockRequest('report', { waitTime: 0 }));
     const sameTable = await strategyOn({ schema: "Shop's" });
     expect(await outcome(tokenOf(sameTable, 'report', { waitTime: 0 }))).toBe('LOCK_BUSY');
     await sameTable.forceRelease?.('report');

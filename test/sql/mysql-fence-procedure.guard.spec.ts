@@ -10,7 +10,7 @@ import { type DataSource, EntitySchema, type QueryRunner } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { startMysql } from '../support/servers/mysql-server';
 import { compileWithDataSource } from '../support/typeorm/application';
-import { LockBench, outcome, wish } from '../support/typeorm/lock-bench';
+import { LockBench, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 
 const MAPPED = { resources: { stock: Stock }, connectTimeout: 20_000 };
@@ -18,7 +18,7 @@ const MAPPED = { resources: { stock: Stock }, connectTimeout: 20_000 };
 beforeAll(() => void Logger.overrideLogger(false));
 
 async function tokenOf(strategy: LockStrategy, key: string, request = {}) {
-  const lease = await strategy.acquire(wish(key, { waitTime: 60_000, ...request }));
+  const lease = await strategy.acquire(lockRequest(key, { waitTime: 60_000, ...request }));
   await lease.transaction?.commit();
   await lease.release();
   return Number(lease.token);
@@ -80,7 +80,7 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
         "SET NAMES latin1, SESSION sql_mode = 'ANSI_QUOTES', innodb_lock_wait_timeout = 7",
       );
       const before = await stateOf(dataSource);
-      const holder = await bench.strategy(MAPPED).acquire(wish('stock:1'));
+      const holder = await bench.strategy(MAPPED).acquire(lockRequest('stock:1'));
       const giveUp = new AbortController();
       const request = { waitTime: end === 'runs out' ? 1_500 : 60_000, signal: giveUp.signal };
       const waiting = outcome(tokenOf(strategy, 'stock:1', request));
@@ -93,7 +93,7 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
   );
 
   it('keeps the position of a waiter through several seconds', async () => {
-    const holder = await bench.strategy().acquire(wish('line'));
+    const holder = await bench.strategy().acquire(lockRequest('line'));
     const tokens: Promise<number>[] = [];
     for (const waitTime of [30_000, 60_000]) {
       tokens.push(tokenOf((await openProcess()).strategy, 'line', { waitTime }));
@@ -169,7 +169,7 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
     const { dataSource, strategy } = await openProcess();
     const transactions = bench.transactions({}, dataSource);
     await transactions.connect?.();
-    const holder = await strategy.acquire(wish('stock:1'));
+    const holder = await strategy.acquire(lockRequest('stock:1'));
     await holder.transaction?.run(() => dataSource.manager.update(Stock, 1, { quantity: 3 }));
     const next = tokenOf(strategy, 'stock:1');
     await migrate('down');
@@ -190,7 +190,7 @@ describe('versions 4 and 5 on a MySQL that rolls back after waiting a second', (
       [old, current],
       [current, old],
     ]) {
-      const holder = await first.strategy.acquire(wish('stock:1'));
+      const holder = await first.strategy.acquire(lockRequest('stock:1'));
       const waiting = tokenOf(second.strategy, 'stock:1');
       await untilWaiting('stock:1', 1);
       await holder.release();
@@ -215,7 +215,7 @@ describe('versions 4 and 5 on a MySQL that allows no further prepared statement'
   it('waits for a lock, and locks its row', async () => {
     const greedy = await bench.openDataSource({ poolSize: 1 });
     for (let count = 0; count < 16; count += 1) await greedy.query(`PREPARE s${count} FROM 'DO 0'`);
-    const holder = await bench.strategy(MAPPED).acquire(wish('stock:1'));
+    const holder = await bench.strategy(MAPPED).acquire(lockRequest('stock:1'));
     const free: unknown = await greedy.query('SELECT id FROM stock WHERE id = 1 FOR UPDATE SKIP LOCKED');
     const strategy = bench.strategy(MAPPED);
     const waiting = [tokenOf(strategy, 'stock:1'), tokenOf(strategy, 'stock:1')];

@@ -9,7 +9,7 @@ import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { contextOf } from '../support/typeorm/lock-data-source';
 import { LockDatabase } from '../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
@@ -131,7 +131,7 @@ describeOnDatabases('the purge of the lock table', (bench) => {
       ['@tick:2:job', 600_000],
       ['job', 1],
     ] as const) {
-      await (await strategy.acquire(wish(key, { holdAtLeast }))).release();
+      await (await strategy.acquire(lockRequest(key, { holdAtLeast }))).release();
     }
     await eventually('it is gone', () =>
       purge().then(async () => (await count("name = '@tick:1:job'")) === 0),
@@ -143,7 +143,7 @@ describeOnDatabases('the purge of the lock table', (bench) => {
     await addOldRows(700);
     const strategy = bench.strategy();
     for (let key = 0; key < 100; key += 1)
-      await (await strategy.acquire(wish(`a:${key}`, { holdAtLeast: 1 }))).release();
+      await (await strategy.acquire(lockRequest(`a:${key}`, { holdAtLeast: 1 }))).release();
     await eventually('the old rows are gone', async () => (await count("name = 'old'")) === 0);
   });
 });

@@ -1,5 +1,5 @@
 import { eventually } from '../support/eventually';
-import { outcome, wish } from '../support/masters';
+import { outcome, lockRequest } from '../support/masters';
 import { LockConfigurationError } from '../../libs/lock/src/contracts/lock-error';
 import type { LockStrategy } from '../../libs/lock/src/contracts/lock-strategy';
 import { leaseLock } from '../../libs/lock/src/stores/leases/lease-lock';
@@ -31,7 +31,7 @@ describe('leaseLock', () => {
 
   it('is unavailable when the store never answers, and undoes its take', async () => {
     open(() => new Promise(() => undefined), '100ms');
-    await expect(lock.acquire(wish())).rejects.toThrow(/unavailable.*no answer within 100 ms.*etcd/);
+    await expect(lock.acquire(lockRequest())).rejects.toThrow(/unavailable.*no answer within 100 ms.*etcd/);
     expect(releases).toEqual(takes);
   });
 
@@ -40,21 +40,21 @@ describe('leaseLock', () => {
       if (takes.length === 1) throw new Error('reset');
       return Promise.resolve({ isTaken: true });
     });
-    await lock.acquire(wish({ waitTime: 60_000 }));
+    await lock.acquire(lockRequest({ waitTime: 60_000 }));
     expect([new Set(takes).size, releases]).toEqual([2, [takes[0]]]);
   });
 
   it('ends a wait at once for an error of configuration', async () => {
     open(() => Promise.reject(new LockConfigurationError('no table')));
-    expect(await outcome(lock.acquire(wish({ waitTime: Infinity })))).toBe('LOCK_CONFIGURATION');
+    expect(await outcome(lock.acquire(lockRequest({ waitTime: Infinity })))).toBe('LOCK_CONFIGURATION');
   });
 
   it('gives a non-waiting call the lock that an aborted call before it has left', async () => {
     let grant: ((answer: LeaseAnswer) => void) | undefined;
     open(() => (grant ? Promise.resolve({ isTaken: true }) : new Promise((resolve) => (grant = resolve))));
     const abort = new AbortController();
-    const first = outcome(lock.acquire(wish({ key: 'job', signal: abort.signal })));
-    const second = outcome(lock.acquire(wish({ key: 'job' })));
+    const first = outcome(lock.acquire(lockRequest({ key: 'job', signal: abort.signal })));
+    const second = outcome(lock.acquire(lockRequest({ key: 'job' })));
     await eventually('the take is on its way', () => grant !== undefined);
     abort.abort(new Error('enough'));
     expect(await first).toBe('enough');
@@ -67,12 +67,12 @@ describe('leaseLock', () => {
       takes.length > 1
         ? Promise.resolve({ isTaken: true })
         : Promise.resolve().then(() => {
-            second = outcome(lock.acquire(wish({ key: 'job' })));
+            second = outcome(lock.acquire(lockRequest({ key: 'job' })));
             return new Promise((_, reject) => setImmediate(reject, new Error('read-only')));
           }),
     );
     let second: Promise<string> | undefined;
-    expect([await outcome(lock.acquire(wish({ key: 'job' }))), await second]).toEqual([
+    expect([await outcome(lock.acquire(lockRequest({ key: 'job' }))), await second]).toEqual([
       'LOCK_UNAVAILABLE',
       'granted',
     ]);
@@ -84,7 +84,7 @@ describe('leaseLock', () => {
   ])('asks at most twice for 100 non-waiting calls of one key: %s', async (code, answer) => {
     open(() => new Promise((resolve) => setImmediate(() => resolve(answer()))));
     const outcomes = await Promise.all(
-      Array.from({ length: 100 }, () => outcome(lock.acquire(wish({ key: 'job' })))),
+      Array.from({ length: 100 }, () => outcome(lock.acquire(lockRequest({ key: 'job' })))),
     );
     expect(new Set(outcomes)).toEqual(new Set([code]));
     expect(takes.length).toBeLessThanOrEqual(2);

@@ -79,7 +79,7 @@ export class Masters {
 }
 
 /** A request with a new key, unless `change` has one. */
-export function wish(more: Partial<LockRequest> = {}): LockRequest {
+export function lockRequest(more: Partial<LockRequest> = {}): LockRequest {
   return { key: `test:${randomBytes(6).toString('hex')}`, waitTime: 0, ttl: 2_000, holdAtLeast: 0, ...more };
 }
 

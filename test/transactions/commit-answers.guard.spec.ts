@@ -16,7 +16,7 @@ import { DATA_LAYERS } from '../support/cls/data-layers';
 import { eventually } from '../support/eventually';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import { compileWithDataSource } from '../support/typeorm/application';
-import { anyPostgres, LockBench, outcome, wish } from '../support/typeorm/lock-bench';
+import { anyPostgres, LockBench, outcome, lockRequest } from '../support/typeorm/lock-bench';
 
 const bench = new LockBench();
 const cleanUps: (() => unknown)[] = [];
@@ -112,9 +112,9 @@ describe.each([
     const behind = await bench.openDataSource({ more: { url: bouncer.url } });
     const waiting = async () =>
       (await bench.dataSource.query<unknown[]>('SELECT 1 FROM pg_locks WHERE NOT granted')).length;
-    await bench.strategy().acquire(wish('report'));
+    await bench.strategy().acquire(lockRequest('report'));
     const abort = new AbortController();
-    const request = wish('report', { waitTime: Infinity, signal: abort.signal });
+    const request = lockRequest('report', { waitTime: Infinity, signal: abort.signal });
     const call = outcome(bench.strategy({}, behind).acquire(request));
     await eventually('it waits', async () => (await waiting()) === 1);
     const sent = jest.spyOn(behind.logger, 'logQuery');

@@ -5,7 +5,7 @@ import { DistributedLock, LockBusyError } from 'nestjs-distributed-lock';
 import type { DataSource } from 'typeorm';
 import { MemoryLockStrategy } from '../../libs/lock/src/stores/memory/memory-lock.strategy';
 import { eventually } from '../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { Stock } from '../support/typeorm/stock.entity';
 import { closeApplications, gate, startCalls, times } from './tenants/application';
 
@@ -187,12 +187,12 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
     it('is no outage if waitTime ends while the next call connects', async () => {
       const source = await bench.openDataSource();
       const strategy = bench.strategy({ connectTimeout: 50 }, source);
-      const holder = await strategy.acquire(wish('hot', { waitTime: 60_000 }));
+      const holder = await strategy.acquire(lockRequest('hot', { waitTime: 60_000 }));
       const obtain = source.driver.obtainMasterConnection.bind(source.driver);
       jest
         .spyOn(source.driver, 'obtainMasterConnection')
         .mockImplementationOnce(() => sleep(600).then(obtain));
-      const calls = times(2, () => outcome(strategy.acquire(wish('hot', { waitTime: 300 }))));
+      const calls = times(2, () => outcome(strategy.acquire(lockRequest('hot', { waitTime: 300 }))));
       // A commit passes the key on at once. A rollback would need its answer within that waitTime.
       await holder.transaction?.commit();
       await holder.release();
@@ -202,10 +202,10 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
     it('is no outage if the remainder of a wait is too short to connect', async () => {
       const source = await bench.openDataSource();
       const strategy = bench.strategy({ connectTimeout: 50 }, source);
-      await (await strategy.acquire(wish('warm', { waitTime: 60_000 }))).release();
+      await (await strategy.acquire(lockRequest('warm', { waitTime: 60_000 }))).release();
       const obtain = source.driver.obtainMasterConnection.bind(source.driver);
       jest.spyOn(source.driver, 'obtainMasterConnection').mockImplementation(() => sleep(200).then(obtain));
-      const rest = { ...wish('last', { waitTime: 10 }), isRestOfWait: true };
+      const rest = { ...lockRequest('last', { waitTime: 10 }), isRestOfWait: true };
       expect(await outcome(strategy.acquire(rest))).toBe('fine');
     });
 

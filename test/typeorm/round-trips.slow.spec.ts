@@ -17,7 +17,7 @@ import { eventually } from '../support/eventually';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { StatementProxy } from '../support/statement-proxy';
 import { compileWithDataSource } from '../support/typeorm/application';
-import { describeOnDatabases, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, lockRequest } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 
 /** So long that no renewal is counted. */
@@ -82,7 +82,7 @@ describeOnDatabases('the round trips of a sale', (bench, isPostgres, isMysql) =>
     const sell = await openShop(typeormLock(options), read);
     const alone = await count(sell);
     const other = bench.strategy(options);
-    const holder = await other.acquire(wish('stock:1', { ttl: HOUR }));
+    const holder = await other.acquire(lockRequest('stock:1', { ttl: HOUR }));
     const waiting = sell(keys);
     await eventually('the sale waits', async () => (await other.inspect?.('stock:1'))?.waiters.length === 1);
     return [alone, await count(() => Promise.all([holder.transaction?.commit(), waiting]))];

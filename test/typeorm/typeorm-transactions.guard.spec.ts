@@ -1,5 +1,5 @@
 import { eventually } from '../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { Order, Stock } from '../support/typeorm/stock.entity';
 import { LockLostError } from '../../libs/lock/src/contracts/lock-error';
 import type { TransactionRequest } from '../../libs/lock/src/contracts/lock-transactions';
@@ -128,7 +128,7 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
   it('joins the transaction of typeormLock, which keeps its lock until the commit', async () => {
     const strategy = bench.strategy({ resources: { stock: Stock } });
     const transactions = bench.transactions();
-    const lease = await strategy.acquire(wish('stock:1'));
+    const lease = await strategy.acquire(lockRequest('stock:1'));
     await lease.transaction?.run(() => transactions.run(request(), () => order()));
     const outside = await bench.openDataSource();
     expect(await outside.getRepository(Order).count()).toBe(0);
@@ -138,7 +138,7 @@ describeOnDatabases('typeormTransactions', (bench, isPostgres) => {
   });
 
   it('refuses a key that typeormLock() has written, because their tokens can’t be compared', async () => {
-    const lease = await bench.strategy().acquire(wish('job', { holdAtLeast: 1 }));
+    const lease = await bench.strategy().acquire(lockRequest('job', { holdAtLeast: 1 }));
     await lease.release();
     expect(await outcome(bench.transactions().run(request(1, 'job'), () => order()))).toBe(
       'LOCK_CONFIGURATION',

@@ -4,7 +4,7 @@ import { Logger } from '@nestjs/common';
 import { Redis } from 'ioredis';
 import { Redis as Redis5 } from 'ioredis5';
 import { eventually } from '../../support/eventually';
-import { blockFor, Masters, outcome, wish } from '../../support/masters';
+import { blockFor, Masters, outcome, lockRequest } from '../../support/masters';
 import type { LockStrategy } from '../../../libs/lock/src/contracts/lock-strategy';
 
 describe('quorumLock', () => {
@@ -27,15 +27,15 @@ describe('quorumLock', () => {
     beforeEach(() => begin(3));
 
     it('rejects waiters at the shut-down, and gives free locks until the end', async () => {
-      const request = wish({ waitTime: 10_000 });
+      const request = lockRequest({ waitTime: 10_000 });
       const held = await other.acquire(request);
       const waiting = [1, 2].map(() => outcome(lock.acquire(request)));
       await eventually('they wait', async () => (await lock.inspect?.(request.key))?.waiters.length === 2);
       lock.rejectWaiters?.();
       expect(await Promise.all(waiting)).toEqual(['LOCK_SHUTDOWN', 'LOCK_SHUTDOWN']);
-      await (await lock.acquire(wish())).release();
+      await (await lock.acquire(lockRequest())).release();
       await lock.close?.();
-      expect(await outcome(lock.acquire(wish()))).toBe('LOCK_SHUTDOWN');
+      expect(await outcome(lock.acquire(lockRequest()))).toBe('LOCK_SHUTDOWN');
       await held.release();
     });
 
@@ -54,7 +54,7 @@ describe('quorumLock', () => {
     });
 
     it('takes the lock on every master, and leaves nothing behind', async () => {
-      const request = wish();
+      const request = lockRequest();
       const lease = await lock.acquire(request);
       const [value, ...others] = await masters.values(request.key);
       expect(value).toEqual(expect.any(String));
@@ -65,7 +65,7 @@ describe('quorumLock', () => {
     });
 
     it('asks the masters no more often when more calls of a process wait', async () => {
-      const request = wish({ waitTime: 30_000, ttl: 30_000 });
+      const request = lockRequest({ waitTime: 30_000, ttl: 30_000 });
       const lease = await lock.acquire(request);
       const aborts = Array.from({ length: 50 }, () => new AbortController());
       const before = await scriptsRun(masters);
@@ -82,7 +82,7 @@ describe('quorumLock', () => {
 
     it('gives other processes a chance when its own calls always want the lock', async () => {
       const busy = await masters.lock({ retryDelay: 200 });
-      const request = wish({ waitTime: 30_000, ttl: 10_000 });
+      const request = lockRequest({ waitTime: 30_000, ttl: 10_000 });
       let lastTurn = performance.now();
       let longestGap = 0;
       const callers = Array.from({ length: 3 }, async () => {
@@ -100,7 +100,7 @@ describe('quorumLock', () => {
     it('releases a lock that arrives after the abort', async () => {
       for (let round = 0; round < 20; round += 1) {
         const abort = new AbortController();
-        const request = wish({ signal: abort.signal, ttl: 60_000 });
+        const request = lockRequest({ signal: abort.signal, ttl: 60_000 });
         const taking = outcome(lock.acquire(request));
         for (let turn = 0; turn < round; turn += 1) await new Promise((resolve) => setImmediate(resolve));
         abort.abort(Object.assign(new Error('enough'), { code: 'ENOUGH' }));
@@ -113,7 +113,7 @@ describe('quorumLock', () => {
     it.each([0, 60_000])(
       'releases a lock whose answers came too late, with holdAtLeast: %i',
       async (holdAtLeast) => {
-        const request = wish({ ttl: 400, holdAtLeast });
+        const request = lockRequest({ ttl: 400, holdAtLeast });
         const taking = lock.acquire(request).then(
           () => new Error('granted'),
           (thrown: Error) => thrown,
@@ -125,23 +125,23 @@ describe('quorumLock', () => {
     );
 
     it('is busy when the votes stay split', async () => {
-      const { key } = wish();
+      const { key } = lockRequest();
       await masters.occupy(key, ['one', 'two', null]);
-      expect(await outcome(lock.acquire(wish({ key })))).toBe('LOCK_BUSY');
+      expect(await outcome(lock.acquire(lockRequest({ key })))).toBe('LOCK_BUSY');
       expect(await masters.values(key)).toEqual(['one', 'two', null]);
     });
 
     it('lets a non-waiting call in when others split the votes and gave up', async () => {
       for (let round = 0; round < 5; round += 1) {
-        const { key } = wish();
+        const { key } = lockRequest();
         await masters.occupy(key, ['one', 'two', null], 10);
-        const lease = await lock.acquire(wish({ key }));
+        const lease = await lock.acquire(lockRequest({ key }));
         await lease.release();
       }
     });
 
     it('aborts the signal when the application ends, and releases the lock', async () => {
-      const request = wish();
+      const request = lockRequest();
       const lease = await lock.acquire(request);
       await lock.close?.();
       expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', strategy: 'quorum' });
@@ -157,7 +157,7 @@ describe('quorumLock', () => {
     it('works where INFO is forbidden, and keeps passwords out of errors and the log', async () => {
       const withPassword = masters.urls.map((url) => url.replace('redis://', 'redis://locker:secret@'));
       const stranger = await masters.lock({ nodes: withPassword });
-      const error = await stranger.acquire(wish()).catch((thrown: unknown) => thrown);
+      const error = await stranger.acquire(lockRequest()).catch((thrown: unknown) => thrown);
       expect(String(error)).toMatch(/WRONGPASS/);
       expect([String(error), ...lines].join()).not.toContain('secret');
       // Of ioredis, for its own ready check.
@@ -166,7 +166,7 @@ describe('quorumLock', () => {
       for (const server of masters.servers) {
         await masters.client(server).call('ACL', 'SETUSER', 'locker', ...rights);
       }
-      await (await stranger.acquire(wish({ waitTime: 10_000 }))).release();
+      await (await stranger.acquire(lockRequest({ waitTime: 10_000 }))).release();
       warn.mockRestore();
     });
 
@@ -177,7 +177,7 @@ describe('quorumLock', () => {
       const [first, second, third] = masters.urls;
       const client = new Client(first ?? '', { db: 3 });
       const copied = await masters.lock({ nodes: [client, second ?? '', third ?? ''], prefix: 'p:' });
-      const lease = await copied.acquire(wish());
+      const lease = await copied.acquire(lockRequest());
       // The lock is granted as soon as the other two have agreed.
       const value = (): Promise<string | null> => client.get(`p:${lease.key}`);
       await eventually('the node has the lock', async () => /^[0-9a-f]{32}$/.test((await value()) ?? ''));
@@ -194,10 +194,10 @@ describe('quorumLock', () => {
         stringNumbers: true,
       }));
       const copied = await masters.lock({ nodes });
-      await (await copied.acquire(wish())).release();
+      await (await copied.acquire(lockRequest())).release();
       for (const server of masters.servers)
         await masters.client(server).call('CLIENT', 'KILL', 'TYPE', 'normal');
-      await (await copied.acquire(wish({ waitTime: 10_000 }))).release();
+      await (await copied.acquire(lockRequest({ waitTime: 10_000 }))).release();
     });
   });
 
@@ -208,7 +208,7 @@ describe('quorumLock', () => {
     });
 
     it('works with the other two, and is busy when another call has the lock', async () => {
-      const request = wish();
+      const request = lockRequest();
       for (let round = 0; round < 5; round += 1) {
         const lease = await lock.acquire(request);
         expect(await outcome(other.acquire(request))).toBe('LOCK_BUSY');
@@ -217,10 +217,10 @@ describe('quorumLock', () => {
     });
 
     it('releases what the paused master grants when it goes on', async () => {
-      const { key } = wish();
+      const { key } = lockRequest();
       await masters.occupy(key, [null, 'somebody', 'somebody']);
-      expect(await outcome(lock.acquire(wish({ key, ttl: 60_000 })))).toBe('LOCK_BUSY');
-      const lease = await other.acquire(wish({ ttl: 60_000 }));
+      expect(await outcome(lock.acquire(lockRequest({ key, ttl: 60_000 })))).toBe('LOCK_BUSY');
+      const lease = await other.acquire(lockRequest({ ttl: 60_000 }));
       await lease.release();
       masters.servers[0]?.resume();
       await masters.untilFree(key, masters.servers.slice(0, 1));
@@ -230,12 +230,12 @@ describe('quorumLock', () => {
     it('drops its connection, logs that once, and uses it again when it is back', async () => {
       const isTold = (what: string): boolean => lines.some((line) => line.includes(what));
       await eventually('it is given up', async () => {
-        await (await lock.acquire(wish())).release();
+        await (await lock.acquire(lockRequest())).release();
         return isTold('is unavailable');
       });
       masters.servers[0]?.resume();
       await eventually('it is back', () => isTold('is back'));
-      const lease = await lock.acquire(wish());
+      const lease = await lock.acquire(lockRequest());
       expect(await masters.values(lease.key)).not.toContain(null);
       expect(lines).toHaveLength(2);
     });
@@ -248,8 +248,8 @@ describe('quorumLock', () => {
     });
 
     it('is unavailable, never busy, and names the nodes', async () => {
-      const { key } = wish();
-      const waits = [0, 50, 300].map((waitTime) => lock.acquire(wish({ key, waitTime })));
+      const { key } = lockRequest();
+      const waits = [0, 50, 300].map((waitTime) => lock.acquire(lockRequest({ key, waitTime })));
       const errors = await Promise.all(waits.map((wait) => wait.catch((error: unknown) => error)));
       for (const error of errors) {
         expect(error).toMatchObject({ code: 'LOCK_UNAVAILABLE', key, strategy: 'quorum' });
@@ -260,9 +260,9 @@ describe('quorumLock', () => {
     });
 
     it('serves waiters when they are back, and no call that gave up', async () => {
-      const gone = wish({ ttl: 60_000 });
+      const gone = lockRequest({ ttl: 60_000 });
       expect(await outcome(lock.acquire(gone))).toBe('LOCK_UNAVAILABLE');
-      const waiting = lock.acquire(wish({ waitTime: 20_000 }));
+      const waiting = lock.acquire(lockRequest({ waitTime: 20_000 }));
       masters.servers.slice(0, 2).forEach((server) => server.resume());
       await (await waiting).release();
       await masters.untilFree(gone.key);
@@ -270,8 +270,8 @@ describe('quorumLock', () => {
 
     it('ends at an abort, and when the application ends', async () => {
       const abort = new AbortController();
-      const aborted = outcome(lock.acquire(wish({ waitTime: 60_000, signal: abort.signal })));
-      const waiting = outcome(lock.acquire(wish({ waitTime: 60_000 })));
+      const aborted = outcome(lock.acquire(lockRequest({ waitTime: 60_000, signal: abort.signal })));
+      const waiting = outcome(lock.acquire(lockRequest({ waitTime: 60_000 })));
       abort.abort(Object.assign(new Error('enough'), { code: 'ENOUGH' }));
       expect(await aborted).toBe('ENOUGH');
       await lock.close?.();
@@ -281,24 +281,24 @@ describe('quorumLock', () => {
 
   it('keeps others out for one ttl at most after a call that gave up, whatever its holdAtLeast', async () => {
     await begin(3);
-    await (await lock.acquire(wish({ holdAtLeast: 1 }))).release();
+    await (await lock.acquire(lockRequest({ holdAtLeast: 1 }))).release();
     masters.servers.forEach((server) => server.pause());
     // Silent connections end 5 s after this command. So the next call can't take its own back, which the masters read later.
-    const first = outcome(lock.acquire(wish()));
+    const first = outcome(lock.acquire(lockRequest()));
     await sleep(4_500);
-    const { key, ...gone } = wish({ holdAtLeast: 600_000 });
+    const { key, ...gone } = lockRequest({ holdAtLeast: 600_000 });
     expect(await outcome(lock.acquire({ ...gone, key }))).toBe('LOCK_UNAVAILABLE');
     expect(await first).toBe('LOCK_UNAVAILABLE');
     masters.servers.forEach((server) => server.resume());
-    await (await other.acquire(wish({ key, waitTime: 20_000 }))).release();
+    await (await other.acquire(lockRequest({ key, waitTime: 20_000 }))).release();
   });
 
   it('starts while all masters are dead, is unavailable, and works when they are back', async () => {
     await begin(3);
     await Promise.all(masters.servers.map((server) => server.kill()));
     const late = await masters.lock();
-    await expect(late.acquire(wish())).rejects.toThrow(/ECONNREFUSED/);
-    const waiting = late.acquire(wish({ waitTime: 20_000 }));
+    await expect(late.acquire(lockRequest())).rejects.toThrow(/ECONNREFUSED/);
+    const waiting = late.acquire(lockRequest({ waitTime: 20_000 }));
     await Promise.all(masters.servers.map((server) => server.restart({ keepData: true })));
     await (await waiting).release();
   });
@@ -307,7 +307,7 @@ describe('quorumLock', () => {
     await begin(5);
     await masters.servers[0]?.kill();
     await masters.servers[1]?.kill();
-    const request = wish();
+    const request = lockRequest();
     const lease = await lock.acquire(request);
     expect(await outcome(other.acquire(request))).toBe('LOCK_BUSY');
     await lease.release();

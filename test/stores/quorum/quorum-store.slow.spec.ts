@@ -1,6 +1,6 @@
 import { Logger } from '@nestjs/common';
 import { eventually } from '../../support/eventually';
-import { blockFor, Masters, outcome, wish } from '../../support/masters';
+import { blockFor, Masters, outcome, lockRequest } from '../../support/masters';
 import { StatementProxy } from '../../support/statement-proxy';
 import type { LockStrategy, StrategyLease } from '../../../libs/lock/src/contracts/lock-strategy';
 
@@ -23,7 +23,7 @@ describe('a lease of quorumLock', () => {
   afterEach(() => masters.stop());
 
   it('is renewed for as long as it is held, and not after its release', async () => {
-    const request = wish({ ttl: TTL, waitTime: 5_000 });
+    const request = lockRequest({ ttl: TTL, waitTime: 5_000 });
     const lease = await lock.acquire(request);
     expect(await outcome(other.acquire({ ...request, waitTime: 2 * TTL }))).toBe('LOCK_BUSY');
     expect(lease.signal.aborted).toBe(false);
@@ -38,7 +38,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('renews without haste: three times a ttl, also when no master answers', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL, waitTime: 5_000 }));
     const begun = performance.now();
     const before = await scriptsRun(masters);
     await eventually('it was renewed three times', async () => (await scriptsRun(masters)) - before >= 3);
@@ -48,7 +48,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('ends for its holder before any master of its majority forgets it', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL, waitTime: 5_000 }));
     for (let look = 0; look < 20; look += 1) {
       const deadline = Date.now() + lease.remaining;
       // A renewal in between lets the masters remember it longer, never shorter.
@@ -64,7 +64,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('survives a renewal that fails', async () => {
-    const lease = await lock.acquire(wish({ ttl: 1_500 }));
+    const lease = await lock.acquire(lockRequest({ ttl: 1_500 }));
     masters.servers[0]?.pause();
     masters.servers[1]?.pause();
     // The renewal after 500 ms gets one vote of three in the 250 ms that the masters have.
@@ -78,7 +78,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is lost at its deadline without a majority, and its late release is harmless', async () => {
-    const request = wish({ ttl: TTL, waitTime: 5_000 });
+    const request = lockRequest({ ttl: TTL, waitTime: 5_000 });
     const lease = await lock.acquire(request);
     masters.servers[0]?.pause();
     masters.servers[1]?.pause();
@@ -96,7 +96,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is lost at once when a majority has another holder', async () => {
-    const lease = await lock.acquire(wish({ ttl: 1_500 }));
+    const lease = await lock.acquire(lockRequest({ ttl: 1_500 }));
     await masters.occupy(lease.key, ['somebody', 'somebody', null]);
     await eventually('the loss is noticed', () => lease.signal.aborted, 1_200);
     await expect(lease.extend(1_000)).rejects.toBe(lease.signal.reason);
@@ -106,7 +106,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is kept when one of three masters refuses it', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL, waitTime: 5_000 }));
     await masters.occupy(lease.key, ['somebody', null, null]);
     const before = await scriptsRun(masters);
     await eventually('it was renewed for a ttl', async () => (await scriptsRun(masters)) - before > 3);
@@ -117,7 +117,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is kept when one master refuses it and another one is down', async () => {
-    const lease = await lock.acquire(wish({ ttl: 1_500 }));
+    const lease = await lock.acquire(lockRequest({ ttl: 1_500 }));
     await masters.occupy(lease.key, ['somebody', null, null]);
     masters.servers[1]?.pause();
     await eventually('the renewal has failed', () => lease.remaining < 650);
@@ -128,7 +128,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('is restored on masters that forgot it, so that all can restart in turn', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL, waitTime: 5_000 }));
     const [value] = await masters.values(lease.key);
     for (const [index, server] of masters.servers.entries()) {
       await server.restart({ keepData: false });
@@ -138,19 +138,21 @@ describe('a lease of quorumLock', () => {
       );
     }
     expect(lease.signal.aborted).toBe(false);
-    expect(await outcome(other.acquire(wish({ key: lease.key })))).toBe('LOCK_BUSY');
+    expect(await outcome(other.acquire(lockRequest({ key: lease.key })))).toBe('LOCK_BUSY');
     await lease.release();
     await masters.untilFree(lease.key);
   });
 
   it('is extended on the masters, and never shortened', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL, waitTime: 5_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL, waitTime: 5_000 }));
     const askedAt = performance.now();
     await lease.extend(60_000);
     expect(lease.remaining).toBeGreaterThan(59_900 - (performance.now() - askedAt));
     await lease.extend(10);
     // Longer than until the next renewal.
-    expect(await outcome(other.acquire(wish({ key: lease.key, waitTime: TTL / 2 })))).toBe('LOCK_BUSY');
+    expect(await outcome(other.acquire(lockRequest({ key: lease.key, waitTime: TTL / 2 })))).toBe(
+      'LOCK_BUSY',
+    );
     const shortest = Math.min(...(await lifetimesOf(masters, lease.key)), lease.remaining);
     expect(shortest).toBeGreaterThan(59_000 - (performance.now() - askedAt));
     await lease.release();
@@ -159,7 +161,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('counts an extension from when it was sent, not from when its answers were read', async () => {
-    const lease = await lock.acquire(wish({ ttl: 60_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: 60_000 }));
     const extension = lease.extend(100_000);
     await blockFor(400);
     await extension;
@@ -168,7 +170,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('rejects an extension without a majority, and is held until its deadline', async () => {
-    const lease = await lock.acquire(wish({ ttl: 3_000 }));
+    const lease = await lock.acquire(lockRequest({ ttl: 3_000 }));
     masters.servers[0]?.pause();
     masters.servers[1]?.pause();
     await expect(lease.extend(10_000)).rejects.toMatchObject({ code: 'LOCK_UNAVAILABLE' });
@@ -177,13 +179,13 @@ describe('a lease of quorumLock', () => {
   });
 
   it('rejects its release when a majority of the masters is down', async () => {
-    const lease = await lock.acquire(wish());
+    const lease = await lock.acquire(lockRequest());
     await Promise.all(masters.servers.slice(1).map((server) => server.kill()));
     await expect(lease.release()).rejects.toThrow(/2 of its 3 nodes.*The release is not confirmed/);
   });
 
   it('lets its strategy close when the release is not confirmed', async () => {
-    const lease = await lock.acquire(wish());
+    const lease = await lock.acquire(lockRequest());
     masters.servers.slice(1).forEach((server) => server.pause());
     const released = outcome(lease.release());
     await lock.close?.();
@@ -191,7 +193,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('notices soon that it was taken away, also when it was extended for long', async () => {
-    const lease = await lock.acquire(wish({ ttl: TTL }));
+    const lease = await lock.acquire(lockRequest({ ttl: TTL }));
     await lease.extend(600_000);
     await other.forceRelease?.(lease.key);
     await lostAt(lease);
@@ -200,7 +202,7 @@ describe('a lease of quorumLock', () => {
 
   it('is not brought back by an extension that is under way at its release', async () => {
     for (let round = 0; round < 100; round += 1) {
-      const lease = await lock.acquire(wish({ ttl: 60_000 }));
+      const lease = await lock.acquire(lockRequest({ ttl: 60_000 }));
       const extension = outcome(lease.extend(120_000));
       if (round % 2 === 1) await Promise.resolve();
       await lease.release();
@@ -219,7 +221,7 @@ describe('a lease of quorumLock', () => {
       late = await masters.lock({ nodes: proxies.map(({ url }) => url), nodeTimeout: 20_000 });
       other = await masters.lock({ nodeTimeout: 20_000 });
       // A master runs a late script only if it knows it.
-      const lease = await late.acquire(wish({ ttl: 60_000, waitTime: 20_000 }));
+      const lease = await late.acquire(lockRequest({ ttl: 60_000, waitTime: 20_000 }));
       await lease.extend(120_000);
       await lease.release();
     });
@@ -242,7 +244,7 @@ describe('a lease of quorumLock', () => {
     it.each(['take', 'renewal', 'release'])(
       'leaves the next holder alone after a late %s',
       async (command) => {
-        const request = wish({ ttl: 60_000 });
+        const request = lockRequest({ ttl: 60_000 });
         if (command === 'take') {
           // The second try gets the lock.
           for (const proxy of proxies) proxy.cause('delay', SCRIPT);
@@ -263,7 +265,7 @@ describe('a lease of quorumLock', () => {
     );
 
     it('is not brought back by a late renewal after its release', async () => {
-      const lease = await late.acquire(wish({ ttl: 60_000 }));
+      const lease = await late.acquire(lockRequest({ ttl: 60_000 }));
       await delay(() => lease.extend(120_000));
       await eventually('all masters are connected again', () => extendsOnAll(lease, 180_000));
       await lease.release();
@@ -276,7 +278,7 @@ describe('a lease of quorumLock', () => {
     });
 
     it('is not shortened by a late renewal after an extension', async () => {
-      const lease = await late.acquire(wish({ ttl: 60_000 }));
+      const lease = await late.acquire(lockRequest({ ttl: 60_000 }));
       await delay(() => lease.extend(120_000));
       await eventually('all masters are connected again', () => extendsOnAll(lease, 600_000));
       await deliver();
@@ -291,7 +293,7 @@ describe('a lease of quorumLock', () => {
   });
 
   it('keeps others out for holdAtLeast after its release, not longer', async () => {
-    const request = wish({ holdAtLeast: 500, ttl: 60_000 });
+    const request = lockRequest({ holdAtLeast: 500, ttl: 60_000 });
     const takenAt = performance.now();
     const lease = await lock.acquire(request);
     await lease.release();
@@ -304,19 +306,19 @@ describe('a lease of quorumLock', () => {
   });
 
   it('keeps others out for holdAtLeast when the application of its holder ends', async () => {
-    const request = wish({ holdAtLeast: 600_000, ttl: 30_000 });
+    const request = lockRequest({ holdAtLeast: 600_000, ttl: 30_000 });
     const released = await lock.acquire(request);
     await released.release();
-    const held = await lock.acquire({ ...wish({ holdAtLeast: 600_000, ttl: 30_000 }) });
+    const held = await lock.acquire({ ...lockRequest({ holdAtLeast: 600_000, ttl: 30_000 }) });
     await lock.close?.();
     for (const { key } of [released, held]) {
-      expect(await outcome(other.acquire(wish({ key })))).toBe('LOCK_BUSY');
+      expect(await outcome(other.acquire(lockRequest({ key })))).toBe('LOCK_BUSY');
       expect(Math.min(...(await lifetimesOf(masters, key)))).toBeGreaterThan(480_000);
     }
   });
 
   it('covers holdAtLeast from the start, because its holder may die at once', async () => {
-    const lease = await lock.acquire(wish({ holdAtLeast: 600_000, ttl: 30_000 }));
+    const lease = await lock.acquire(lockRequest({ holdAtLeast: 600_000, ttl: 30_000 }));
     expect(Math.min(...(await lifetimesOf(masters, lease.key)))).toBeGreaterThan(480_000);
   });
 });

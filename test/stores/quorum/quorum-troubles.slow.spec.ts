@@ -1,5 +1,5 @@
 import { eventually } from '../../support/eventually';
-import { blockFor, Masters, outcome, wish } from '../../support/masters';
+import { blockFor, Masters, outcome, lockRequest } from '../../support/masters';
 import { StatementProxy } from '../../support/statement-proxy';
 import { whileLoading } from '../../support/servers/loading-redis';
 import type { LockStrategy } from '../../../libs/lock/src/contracts/lock-strategy';
@@ -17,7 +17,7 @@ describe('quorumLock with troubled masters', () => {
     Promise.all(masters.servers.map((server) => masters.client(server).config('SET', name, value)));
   const untilFailure = (lock: LockStrategy, text: RegExp): Promise<void> =>
     eventually(`a call fails with ${text}`, () =>
-      lock.acquire(wish()).then(
+      lock.acquire(lockRequest()).then(
         () => false,
         ({ message }: Error) => text.test(message),
       ),
@@ -31,7 +31,7 @@ describe('quorumLock with troubled masters', () => {
       proxies = await Promise.all(masters.urls.map((url) => StatementProxy.open(url)));
       lock = await masters.lock({ nodes: proxies.map(({ url }) => url), nodeTimeout: 20_000 });
       // So that the masters know the scripts.
-      const lease = await lock.acquire(wish({ ttl, waitTime: 20_000 }));
+      const lease = await lock.acquire(lockRequest({ ttl, waitTime: 20_000 }));
       await eventually('all have it', async () => !(await masters.values(lease.key)).includes(null));
       await lease.release();
       await masters.untilFree(lease.key);
@@ -43,16 +43,18 @@ describe('quorumLock with troubled masters', () => {
 
     it.each([0, 1_500])('repeats a lost release, with a holdAtLeast of %d', async (holdAtLeast) => {
       const askedAt = performance.now();
-      const lease = await lock.acquire(wish({ ttl, holdAtLeast }));
+      const lease = await lock.acquire(lockRequest({ ttl, holdAtLeast }));
       await eventually('all have it', async () => !(await masters.values(lease.key)).includes(null));
       for (const proxy of proxies) proxy.cause('delay', /evalsha/i);
       await expect(lease.release()).rejects.toThrow('The release is not confirmed');
-      expect(await outcome(lock.acquire(wish({ key: lease.key, ttl, waitTime: 20_000 })))).toBe('granted');
+      expect(await outcome(lock.acquire(lockRequest({ key: lease.key, ttl, waitTime: 20_000 })))).toBe(
+        'granted',
+      );
       expect(performance.now() - askedAt).toBeGreaterThan(holdAtLeast);
     });
 
     it('undoes a take whose answers were lost, once the masters are back', async () => {
-      const request = wish({ ttl });
+      const request = lockRequest({ ttl });
       await configure('maxclients', 1);
       for (const proxy of proxies) proxy.cause('lose the reply', /evalsha/i);
       expect(await outcome(lock.acquire(request))).toBe('LOCK_UNAVAILABLE');
@@ -66,7 +68,7 @@ describe('quorumLock with troubled masters', () => {
     const lock = await masters.lock({ nodeTimeout: 1_500 });
     await masters.occupy('held', ['other', 'other', 'other']);
     masters.servers.forEach((server) => server.pause());
-    const calls = ['held', 'free'].map((key) => outcome(lock.acquire(wish({ key, ttl }))));
+    const calls = ['held', 'free'].map((key) => outcome(lock.acquire(lockRequest({ key, ttl }))));
     await blockFor(0);
     setImmediate(() => masters.servers.forEach((server) => server.resume()));
     await blockFor(1_700);
@@ -79,7 +81,7 @@ describe('quorumLock with troubled masters', () => {
     await Promise.all(stopped.map((server) => server.kill()));
     const lock = await masters.lock({ nodeTimeout: 20_000 });
     await masters.client(running).config('RESETSTAT');
-    expect(await outcome(lock.acquire(wish({ ttl })))).toBe('LOCK_UNAVAILABLE');
+    expect(await outcome(lock.acquire(lockRequest({ ttl })))).toBe('LOCK_UNAVAILABLE');
     await masters.closeLocks();
     // Only the take and its undoing.
     const stats = await masters.client(running).info('commandstats');
@@ -89,7 +91,7 @@ describe('quorumLock with troubled masters', () => {
   it('advises on masters that are out of memory', async () => {
     const lock = await masters.lock({ nodeTimeout: 20_000 });
     await configure('maxmemory', 1);
-    await expect(lock.acquire(wish({ waitTime: 300 }))).rejects.toThrow(/OOM.*raise its maxmemory\.$/);
+    await expect(lock.acquire(lockRequest({ waitTime: 300 }))).rejects.toThrow(/OOM.*raise its maxmemory\.$/);
   });
 
   it('names maxclients if the masters close new connections', async () => {

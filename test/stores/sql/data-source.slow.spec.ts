@@ -12,7 +12,7 @@ import { startMariadb } from '../../support/servers/mariadb-server';
 import { startMysql } from '../../support/servers/mysql-server';
 import { startPostgres } from '../../support/servers/postgres-server';
 import { closedLocksIn, describeOnSql, query } from '../../support/sql-locks';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 
 const HELD = ['the row of job'];
 
@@ -36,7 +36,7 @@ describeOnSql('sqlLock with a data source', (scene) => {
   }
 
   const hold = (strategy: LockStrategy): Promise<string> =>
-    outcome(strategy.acquire(wish('job', { waitTime: 0, ttl: 600_000 })));
+    outcome(strategy.acquire(lockRequest('job', { waitTime: 0, ttl: 600_000 })));
 
   describe.each(['before', 'after'])('%s initialize()', (when) => {
     async function holdWith(options: object, more: object = {}): Promise<string> {

@@ -7,7 +7,7 @@ import { eventually } from '../../support/eventually';
 import { startMariadb } from '../../support/servers/mariadb-server';
 import { requireServer } from '../../support/servers/server-package';
 import { closedLocksIn, describeOnSql, query } from '../../support/sql-locks';
-import { DATABASES, outcome, wish } from '../../support/typeorm/lock-bench';
+import { DATABASES, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import type { SqlLockOptions } from '../../../libs/lock/src/stores/sql/sql-lock';
 
 const ONCE = { waitTime: 0 };
@@ -55,7 +55,9 @@ describeOnSql('the driver of sqlLock', (scene) => {
     async function expectOneLock(ways: readonly SqlLockOptions[]): Promise<void> {
       const outcomes: string[] = [];
       for (const way of ways)
-        outcomes.push(await outcome((await locks.open(way)).acquire(wish('job', { ...ONCE, ...LONG }))));
+        outcomes.push(
+          await outcome((await locks.open(way)).acquire(lockRequest('job', { ...ONCE, ...LONG }))),
+        );
       expect(outcomes).toEqual(ways.map((_, index) => (index === 0 ? 'fine' : 'LOCK_BUSY')));
     }
 
@@ -130,19 +132,22 @@ describeOnSql('the driver of sqlLock', (scene) => {
       const ways = waysTo(scene.url);
       const takers = await Promise.all(ways.map((way) => locks.open(way)));
       const holders = await Promise.all(ways.map((way) => locks.open(way)));
-      const held = await Promise.all(holders.map((lock, index) => lock.acquire(wish(`held:${index}`, LONG))));
-      const released = await (await locks.open({ url: scene.url })).acquire(wish('released', LONG));
+      const held = await Promise.all(
+        holders.map((lock, index) => lock.acquire(lockRequest(`held:${index}`, LONG))),
+      );
+      const released = await (await locks.open({ url: scene.url })).acquire(lockRequest('released', LONG));
       const before = await leases();
 
       await setReadOnly(setting, 'on');
-      for (const lock of takers) await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(READ_ONLY);
+      for (const lock of takers)
+        await expect(lock.acquire(lockRequest('job', ONCE))).rejects.toThrow(READ_ONLY);
       for (const lease of held) await expect(lease.extend(DAY)).rejects.toThrow(READ_ONLY);
       await expect(released.release()).rejects.toThrow(READ_ONLY);
       expect(await leases()).toEqual(before);
 
       await cleanUps.pop()?.();
       for (const lease of held) await lease.extend(DAY);
-      for (const lock of takers) await (await lock.acquire(wish('released'))).release();
+      for (const lock of takers) await (await lock.acquire(lockRequest('released'))).release();
     });
 
     if (isPostgres) return;
@@ -159,7 +164,7 @@ describeOnSql('the driver of sqlLock', (scene) => {
           );
         });
       await blocker.query('FLUSH TABLES WITH READ LOCK');
-      const taking = lock.acquire(wish('job', ONCE)).then(() => 'granted', String);
+      const taking = lock.acquire(lockRequest('job', ONCE)).then(() => 'granted', String);
       await waits('INSERT INTO');
       cleanUps.push(() => setReadOnly('read_only', 'off'));
       await blocker.query('SET GLOBAL read_only = on');
@@ -174,7 +179,7 @@ describeOnSql('the driver of sqlLock', (scene) => {
       for (const format of ['ROW', 'MIXED', 'STATEMENT']) {
         await query(url, `SET GLOBAL binlog_format = ${format}, read_only = off`, 'FLUSH BINARY LOGS');
         const lock = await locks.open({ url });
-        const lease = await lock.acquire(wish(format, ONCE));
+        const lease = await lock.acquire(lockRequest(format, ONCE));
         await lease.extend(DAY);
         await lease.release();
 
@@ -187,7 +192,7 @@ describeOnSql('the driver of sqlLock', (scene) => {
         expect([format, replayed.includes('ON DUPLICATE KEY')]).toEqual([format, format === 'STATEMENT']);
 
         await query(url, 'SET GLOBAL read_only = on');
-        await expect(lock.acquire(wish(format, ONCE))).rejects.toThrow(READ_ONLY);
+        await expect(lock.acquire(lockRequest(format, ONCE))).rejects.toThrow(READ_ONLY);
         await locks.close();
       }
     });
@@ -197,7 +202,7 @@ describeOnSql('the driver of sqlLock', (scene) => {
         const lock = await locks.open({ url: scene.url });
         cleanUps.push(() => query(scene.url, 'ALTER DATABASE READ ONLY = 0'));
         await query(scene.url, 'ALTER DATABASE READ ONLY = 1');
-        await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(READ_ONLY);
+        await expect(lock.acquire(lockRequest('job', ONCE))).rejects.toThrow(READ_ONLY);
       });
     }
 
@@ -213,11 +218,11 @@ describeOnSql('the driver of sqlLock', (scene) => {
       let { port } = scene.server;
       const stream = (): Socket => new Socket().connect(port, '127.0.0.1');
       const lock = await locks.open({ type: id, options: { stream, user: 'moving', database: 'lock' } });
-      await (await lock.acquire(wish('job', ONCE))).release();
+      await (await lock.acquire(lockRequest('job', ONCE))).release();
 
       await setReadOnly('read_only', 'on');
       ({ port } = primary);
-      await lock.acquire(wish('job', { ...ONCE, ...LONG }));
+      await lock.acquire(lockRequest('job', { ...ONCE, ...LONG }));
       expect([await closedLocksIn(scene.server.url), await closedLocksIn(primary.url)]).toEqual([
         [],
         ['the row of job'],

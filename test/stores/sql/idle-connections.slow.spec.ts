@@ -2,7 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { eventually } from '../../support/eventually';
 import { describeOnSql, query } from '../../support/sql-locks';
 import { TcpProxy } from '../../support/tcp-proxy';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 
 const ONCE = { waitTime: 0 };
 const LONG = { ttl: 600_000 };
@@ -35,7 +35,7 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
     const lock = await open();
     for (let round = 0; round < 2; round += 1) {
       await untilClosed();
-      const lease = await lock.acquire(wish('job', ONCE));
+      const lease = await lock.acquire(lockRequest('job', ONCE));
       await lease.extend(MINUTE);
       await lease.release();
     }
@@ -48,7 +48,7 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
   it('stay open while a lock is held, and close after its loss', async () => {
     const proxy = await scene.openProxy();
     const lock = await open({ url: proxy.url });
-    const lease = await lock.acquire(wish('job', LONG));
+    const lease = await lock.acquire(lockRequest('job', LONG));
     await lease.extend(2 * LONG.ttl);
     const { opened } = proxy;
     await outlastIdleTimeout();
@@ -59,10 +59,10 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
 
   it('stay open between the tries of a waiter', async () => {
     const holder = await open();
-    await holder.acquire(wish('job', LONG));
+    await holder.acquire(lockRequest('job', LONG));
     const proxy = await scene.openProxy();
     const lock = locks.build({ ...QUICK, url: proxy.url, retryDelay: MINUTE });
-    void outcome(lock.acquire(wish('job', { waitTime: Infinity })));
+    void outcome(lock.acquire(lockRequest('job', { waitTime: Infinity })));
     await eventually('it waits', async () => (await holder.inspect('job')).waiters.length === 1);
     await outlastIdleTimeout();
     await lock.inspect('job');
@@ -78,7 +78,7 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
   it('fail no call that comes while they close', async () => {
     const lock = await open({ idleTimeout: 4, retryDelay: 1 });
     for (let round = 0; round < 32; round += 1) {
-      await (await lock.acquire(wish('job', ONCE))).release();
+      await (await lock.acquire(lockRequest('job', ONCE))).release();
       await sleep(round % 8);
     }
   });
@@ -89,7 +89,7 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
     const lock = await open({ url: Object.assign(new URL(scene.url), { port: proxy.port }).href, timeout });
     await untilClosed();
     proxy.fallSilent();
-    const call = outcome(lock.acquire(wish('job', ONCE)));
+    const call = outcome(lock.acquire(lockRequest('job', ONCE)));
     await sleep(timeout + 100);
     proxy.speakAgain();
     expect(await call).toBe('fine');
@@ -102,7 +102,7 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
     const options = { host, port: Number(port), user, password: 'expired', database: pathname.slice(1) };
     const lock = locks.build({ type: scene.id, options });
     options.password = password;
-    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 
   it('stop the timer of the purge, until the next call', async () => {
@@ -117,18 +117,18 @@ describeOnSql('the idle connections of sqlLock', (scene) => {
     const lock = await open();
     await untilClosed();
     expect(timers()).toHaveLength(0);
-    await lock.acquire(wish('job', LONG));
+    await lock.acquire(lockRequest('job', LONG));
     expect(timers()).toHaveLength(1);
   });
 
   it('run a purge that is due before they close', async () => {
     const lock = await open();
-    await (await lock.acquire(wish('old'))).release();
+    await (await lock.acquire(lockRequest('old'))).release();
     await untilClosed();
     await query(scene.url, 'UPDATE distributed_lock_lease SET token = 1');
     const now = performance.now.bind(performance);
     jest.spyOn(performance, 'now').mockImplementation(() => now() + MINUTE);
-    await (await lock.acquire(wish('new'))).release();
+    await (await lock.acquire(lockRequest('new'))).release();
     await untilClosed();
     expect(await query(scene.url, 'SELECT name FROM distributed_lock_lease')).toEqual([{ name: 'new' }]);
   });

@@ -2,7 +2,7 @@ import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { describeOnSql } from '../../support/sql-locks';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { sqlLock, type SqlLockOptions } from '../../../libs/lock/src/stores/sql/sql-lock';
 
 describeOnSql('the password among the options of sqlLock', (scene) => {
@@ -14,7 +14,9 @@ describeOnSql('the password among the options of sqlLock', (scene) => {
     const factory = sqlLock({ ...given, timeout: 60_000 });
     change?.();
     const lock = factory({ strategy: 'sql', get: () => undefined as never });
-    const result = await outcome(lock.acquire(wish('job', { waitTime: 0 })).then((lease) => lease.release()));
+    const result = await outcome(
+      lock.acquire(lockRequest('job', { waitTime: 0 })).then((lease) => lease.release()),
+    );
     await lock.close?.();
     return result;
   }

@@ -5,7 +5,7 @@ import { eventually } from '../../support/eventually';
 import { startMariadb } from '../../support/servers/mariadb-server';
 import { describeOnSql, query, SqlLocks, type SqlScene } from '../../support/sql-locks';
 import { TcpProxy } from '../../support/tcp-proxy';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { freePort } from '../../../demo/databases/free-port';
 
 const ONCE = { waitTime: 0 };
@@ -46,7 +46,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
     const used = await take();
     await (used as { query(sql: string): Promise<unknown> }).query('BEGIN');
     const [lock, other] = [await locks.open({ pool }), await locks.open({ url: scene.url, schema })];
-    const lease = await lock.acquire(wish('job:one', ONCE));
+    const lease = await lock.acquire(lockRequest('job:one', ONCE));
     await lease.extend(600_000);
     const [holder] = (await other.inspect('job:one')).holders;
     expect([holder?.token, Math.round(Number(holder?.remaining) / 600_000)]).toEqual([lease.token, 1]);
@@ -54,7 +54,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
       { key: 'job:one', holders: [{ token: lease.token }] },
     ]);
     await lock.close();
-    expect(await outcome(other.acquire(wish('job:one', ONCE)))).toBe('fine');
+    expect(await outcome(other.acquire(lockRequest('job:one', ONCE)))).toBe('fine');
     used.release();
     (await take()).release();
     await end();
@@ -63,13 +63,13 @@ describeOnSql('the connections of sqlLock', (scene) => {
   it("take the driver's options in place of a url", async () => {
     const { hostname: host, port, username: user, password, pathname } = new URL(scene.url);
     const options = { host, port: Number(port), user, password, database: pathname.slice(1) };
-    await (await locks.open({ type: scene.id, options })).acquire(wish('job'));
+    await (await locks.open({ type: scene.id, options })).acquire(lockRequest('job'));
     expect(await (await locks.open({ url: scene.url })).inspect('job')).toMatchObject({ held: true });
   });
 
   it('are replaced when the server ends them while they are idle', async () => {
     const lock = await locks.open({ url: scene.url });
-    const lease = await lock.acquire(wish('job', { ttl: 600_000 }));
+    const lease = await lock.acquire(lockRequest('job', { ttl: 600_000 }));
     const others = isPostgres
       ? "SELECT pid AS id FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
       : 'SELECT id AS id FROM information_schema.processlist WHERE db = DATABASE() AND id <> connection_id()';
@@ -79,7 +79,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
     await query(scene.url, ...sessions.map(({ id }) => end(Number(id))));
     await eventually('they have ended', async () => (await query(scene.url, others)).length === 0);
     await lease.extend(900_000);
-    expect(await outcome(lock.acquire(wish('other', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('other', ONCE)))).toBe('fine');
     await lock.close();
     await eventually('the new ones have ended', async () => (await query(scene.url, others)).length === 0);
   });
@@ -91,10 +91,10 @@ describeOnSql('the connections of sqlLock', (scene) => {
     const lock = await locks.open({ url, timeout: '1s' });
     expect(scene.log).toEqual([expect.stringMatching(/sqlLock can't use .*no answer within 1000 ms/)]);
     const outcomes = await Promise.all(
-      ['job', 'job', 'other'].map((key) => outcome(lock.acquire(wish(key, ONCE)))),
+      ['job', 'job', 'other'].map((key) => outcome(lock.acquire(lockRequest(key, ONCE)))),
     );
     expect(outcomes).toEqual(Array(3).fill('LOCK_UNAVAILABLE'));
-    const waiting = outcome(lock.acquire(wish('job', { waitTime: 60_000 })));
+    const waiting = outcome(lock.acquire(lockRequest('job', { waitTime: 60_000 })));
     proxy.speakAgain();
     expect(await waiting).toBe('fine');
     await lock.close();
@@ -111,9 +111,9 @@ describeOnSql('the connections of sqlLock', (scene) => {
       const opened = proxy.opened;
       proxy.fallSilent();
       proxy.cut();
-      const earlier = ['one', 'two'].map((key) => outcome(lock.acquire(wish(key, ONCE))));
+      const earlier = ['one', 'two'].map((key) => outcome(lock.acquire(lockRequest(key, ONCE))));
       await eventually('a login is on its way', () => proxy.opened > opened);
-      const later = outcome(lock.acquire(wish('job', ONCE)));
+      const later = outcome(lock.acquire(lockRequest('job', ONCE)));
       proxy.cut();
       proxy.speakAgain();
       const outcomes = [await earlier[0], await later];
@@ -128,7 +128,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
     const lock = await locks.open({ url: proxy.url, timeout: 600_000 });
     proxy.cause('fall silent', /INSERT/);
     const abort = new AbortController();
-    const call = outcome(lock.acquire(wish('job', { signal: abort.signal })));
+    const call = outcome(lock.acquire(lockRequest('job', { signal: abort.signal })));
     await eventually('the take is on its way', () => proxy.pending === 0);
     abort.abort(new Error('enough'));
     expect(await call).toBe('enough');
@@ -146,7 +146,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
       const error: unknown = await (
         await locks.open({ url })
       )
-        .acquire(wish('job', ONCE))
+        .acquire(lockRequest('job', ONCE))
         .catch((e: unknown) => e);
       expect(error).toMatchObject({ code: 'LOCK_UNAVAILABLE', key: 'job', strategy: 'sql' });
       expect(String(error)).toMatch(reason);
@@ -161,7 +161,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
     const servers = await Promise.all([1, 2, 3, 4].map(() => locks.open({ url: scene.url, options })));
     for (let round = 0; round < 20; round += 1) {
       const outcomes = await Promise.all(
-        servers.map((lock) => outcome(lock.acquire(wish(`job:${round}`, ONCE)))),
+        servers.map((lock) => outcome(lock.acquire(lockRequest(`job:${round}`, ONCE)))),
       );
       expect(outcomes.sort()).toEqual(['LOCK_BUSY', 'LOCK_BUSY', 'LOCK_BUSY', 'fine']);
     }
@@ -183,16 +183,16 @@ describeOnSql('the connections of sqlLock', (scene) => {
 
   it('call a read-only database unavailable, never busy, and work after its promotion', async () => {
     const holder = await locks.open({ url: scene.url });
-    const lease = await holder.acquire(wish('job'));
+    const lease = await holder.acquire(lockRequest('job'));
     const set = `ALTER DATABASE ${new URL(scene.url).pathname.slice(1)} SET default_transaction_read_only =`;
     await query(scene.server.url, `${set} on`);
     const lock = await locks.open({ url: scene.url });
-    await expect(lock.acquire(wish('job', { waitTime: 200 }))).rejects.toThrow(
+    await expect(lock.acquire(lockRequest('job', { waitTime: 200 }))).rejects.toThrow(
       /unavailable.*read-only.*primary/,
     );
     await query(scene.server.url, `${set} off`);
     await lease.release();
-    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 });
 
@@ -200,10 +200,10 @@ it('sqlLock refuses a replica of MariaDB, though its account may write there', a
   const { url } = await startMariadb({ args: ['--read-only'] });
   const locks = new SqlLocks();
   const lock = await locks.open({ url });
-  await expect(lock.acquire(wish('job', ONCE))).rejects.toThrow(
+  await expect(lock.acquire(lockRequest('job', ONCE))).rejects.toThrow(
     /unavailable.*read-only.*address of the primary\.$/,
   );
   await query(url, 'SET GLOBAL read_only = 0');
-  expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+  expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   await locks.close();
 });

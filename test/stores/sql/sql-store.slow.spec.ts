@@ -2,7 +2,7 @@ import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { eventually } from '../../support/eventually';
 import { closedLocksIn, describeOnSql, query } from '../../support/sql-locks';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import type { LockLostError } from '../../../libs/lock/src/contracts/lock-error';
 import {
   HELD_AT_LEAST,
@@ -18,7 +18,7 @@ const DAY = 86_400_000;
 const keys = (count: number): string[] => Array.from({ length: count }, (_, index) => `job:${index}`);
 
 async function tokenOf(lock: LockStrategy, key = 'job'): Promise<number> {
-  const lease = await lock.acquire(wish(key));
+  const lease = await lock.acquire(lockRequest(key));
   await lease.release();
   return Number(lease.token);
 }
@@ -45,9 +45,11 @@ describeOnSql('sqlLock', (scene) => {
         await open({ timeout: 60_000 }),
       ];
       const foreign = keys(1_000).map((key) => `foreign:${key}`);
-      await Promise.all(foreign.map((key) => other.acquire(wish(key, { ttl: 600_000 }))));
-      const waits = foreign.map((key) => outcome(lock.acquire(wish(key, { waitTime: Infinity }))));
-      const leases = await Promise.all(keys(1_000).map((key) => lock.acquire(wish(key, { ttl: 12_000 }))));
+      await Promise.all(foreign.map((key) => other.acquire(lockRequest(key, { ttl: 600_000 }))));
+      const waits = foreign.map((key) => outcome(lock.acquire(lockRequest(key, { waitTime: Infinity }))));
+      const leases = await Promise.all(
+        keys(1_000).map((key) => lock.acquire(lockRequest(key, { ttl: 12_000 }))),
+      );
       const ends = leases.map(({ remaining }) => performance.now() + remaining);
       await eventually('all are renewed', () =>
         leases.every(({ remaining }, index) => performance.now() + remaining > Number(ends[index]) + 1_000),
@@ -65,7 +67,7 @@ describeOnSql('sqlLock', (scene) => {
           locks.flatMap((lock, index) =>
             (index === 1 ? keys(300).reverse() : keys(300)).map((key) =>
               lock
-                .acquire(wish(key, { ...ONCE, ttl: 60_000 }))
+                .acquire(lockRequest(key, { ...ONCE, ttl: 60_000 }))
                 .catch((error: { code: string }) => error.code),
             ),
           ),
@@ -79,7 +81,9 @@ describeOnSql('sqlLock', (scene) => {
 
     it('keep the durations of locks apart that share a statement', async () => {
       const lock = await open();
-      const requests = keys(4).map((key, index) => wish(key, { holdAtLeast: (index % 2) * index * DAY }));
+      const requests = keys(4).map((key, index) =>
+        lockRequest(key, { holdAtLeast: (index % 2) * index * DAY }),
+      );
       const leases = await Promise.all(requests.map((request) => lock.acquire(request)));
       await Promise.all(leases.map((lease) => lease.release()));
       const states = await Promise.all(keys(4).map((key) => lock.inspect(key)));
@@ -93,11 +97,11 @@ describeOnSql('sqlLock', (scene) => {
   describe('waiters', () => {
     it('get the lock next, though its holder takes it again at once', async () => {
       const [greedy, patient] = [await open(), await open({ retryDelay: 5_000 })];
-      const held = await greedy.acquire(wish('job'));
-      const waiting = patient.acquire(wish('job', { waitTime: 60_000 }));
+      const held = await greedy.acquire(lockRequest('job'));
+      const waiting = patient.acquire(lockRequest('job', { waitTime: 60_000 }));
       await eventually('it is next', async () => (await greedy.inspect('job')).waiters.length === 1);
       await held.release();
-      const again = greedy.acquire(wish('job', { waitTime: 60_000 }));
+      const again = greedy.acquire(lockRequest('job', { waitTime: 60_000 }));
       const lease = await Promise.race([waiting, again]);
       await lease.release();
       expect(lease).toBe(await waiting);
@@ -109,7 +113,7 @@ describeOnSql('sqlLock', (scene) => {
       const turns = [0, 0, 0];
       const work = async (lock: LockStrategy, index: number): Promise<void> => {
         while (Math.min(...turns) < 10) {
-          const lease = await lock.acquire(wish('job', { waitTime: 30_000 }));
+          const lease = await lock.acquire(lockRequest('job', { waitTime: 30_000 }));
           turns[index] += 1;
           await sleep(2);
           await lease.release();
@@ -121,12 +125,12 @@ describeOnSql('sqlLock', (scene) => {
 
     it('that are gone make no call busy', async () => {
       const [lock, gone] = [await open(), await open({ retryDelay: 500 })];
-      const held = await lock.acquire(wish('job'));
-      const waiting = outcome(gone.acquire(wish('job')));
+      const held = await lock.acquire(lockRequest('job'));
+      const waiting = outcome(gone.acquire(lockRequest('job')));
       await eventually('it is next', async () => (await lock.inspect('job')).waiters.length === 1);
       await gone.close();
       await held.release();
-      expect([await waiting, await outcome(lock.acquire(wish('job', ONCE)))]).toEqual([
+      expect([await waiting, await outcome(lock.acquire(lockRequest('job', ONCE)))]).toEqual([
         'LOCK_SHUTDOWN',
         'fine',
       ]);
@@ -134,8 +138,8 @@ describeOnSql('sqlLock', (scene) => {
 
     it('are not busy behind a release that is on its way', async () => {
       const lock = await open();
-      const released = (await lock.acquire(wish('job'))).release();
-      expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+      const released = (await lock.acquire(lockRequest('job'))).release();
+      expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
       await released;
     });
   });
@@ -158,8 +162,8 @@ describeOnSql('sqlLock', (scene) => {
     it('deletes old free rows at the start, and none that is closed or new', async () => {
       const lock = await open();
       await tokenOf(lock, 'old');
-      await lock.acquire(wish('held', { ttl: 60_000 }));
-      await (await lock.acquire(wish('kept', { holdAtLeast: 24 * DAY }))).release();
+      await lock.acquire(lockRequest('held', { ttl: 60_000 }));
+      await (await lock.acquire(lockRequest('kept', { holdAtLeast: 24 * DAY }))).release();
       await query(scene.url, age);
       await tokenOf(lock, 'new');
       await open();
@@ -172,7 +176,7 @@ describeOnSql('sqlLock', (scene) => {
       const [purge] = setInterval.mock.calls.find(([, interval]) => interval === 60_000) ?? [];
       setInterval.mockRestore();
       await Promise.all(
-        keys(2_000).map((key) => lock.acquire(wish(key, { ttl: 60_000 })).then((l) => l.release())),
+        keys(2_000).map((key) => lock.acquire(lockRequest(key, { ttl: 60_000 })).then((l) => l.release())),
       );
       await query(scene.url, `${age} WHERE name <> 'job:7'`);
       (purge as () => void)();
@@ -190,7 +194,7 @@ describeOnSql('sqlLock', (scene) => {
       const proxy = await scene.openProxy();
       const lock = await open({ url: proxy.url, timeout: 60_000 });
       proxy.cause('lose the reply', statement);
-      const lease = await lock.acquire(wish('job', ONCE));
+      const lease = await lock.acquire(lockRequest('job', ONCE));
       await lease.extend(60_000);
       expect((await lock.inspect('job')).holders).toMatchObject([{ token: lease.token }]);
       await lease.release();
@@ -204,7 +208,7 @@ describeOnSql('sqlLock', (scene) => {
       const proxy = await scene.openProxy();
       const lock = await open({ url: proxy.url, timeout: 60_000 });
       proxy.cause('lose the reply', statement, times);
-      const request = wish('job', { ...ONCE, ttl: 600_000, holdAtLeast: DAY });
+      const request = lockRequest('job', { ...ONCE, ttl: 600_000, holdAtLeast: DAY });
       expect(await outcome(lock.acquire(request))).toBe('LOCK_UNAVAILABLE');
       await eventually('it is undone', async () => (await closedLocksIn(scene.url)).length === 0);
       expect(await names()).toEqual(['job']);
@@ -214,7 +218,7 @@ describeOnSql('sqlLock', (scene) => {
       const proxy = await scene.openProxy();
       const lock = await open({ url: proxy.url });
       proxy.cause('lose the reply', TAKE, 2);
-      expect(await outcome(lock.acquire(wish('job', { ttl: 600_000 })))).toBe('fine');
+      expect(await outcome(lock.acquire(lockRequest('job', { ttl: 600_000 })))).toBe('fine');
     });
   });
 
@@ -223,7 +227,7 @@ describeOnSql('sqlLock', (scene) => {
       const proxy = await scene.openProxy();
       const lock = await open({ url: proxy.url, timeout: 60_000 });
       proxy.cause('delay', TAKE);
-      const lease = await lock.acquire(wish('job'));
+      const lease = await lock.acquire(lockRequest('job'));
       await lease.extend(DAY);
       await proxy.deliver();
       const [holder] = (await lock.inspect('job')).holders;
@@ -234,10 +238,10 @@ describeOnSql('sqlLock', (scene) => {
     it('leaves the next holder alone if it is a release, which is repeated meanwhile', async () => {
       const proxy = await scene.openProxy();
       const [lock, other] = [await open({ url: proxy.url, timeout: 60_000 }), await open()];
-      const lease = await lock.acquire(wish('job', { ttl: 600_000 }));
+      const lease = await lock.acquire(lockRequest('job', { ttl: 600_000 }));
       proxy.cause('delay', RELEASE, 2);
       expect(await outcome(lease.release())).toBe('LOCK_UNAVAILABLE');
-      const next = await other.acquire(wish('job'));
+      const next = await other.acquire(lockRequest('job'));
       await proxy.deliver();
       expect((await other.inspect('job')).holders).toMatchObject([{ token: next.token }]);
     });
@@ -246,7 +250,7 @@ describeOnSql('sqlLock', (scene) => {
   it('renews on its other connection when one falls silent', async () => {
     const proxy = await scene.openProxy();
     const lock = await open({ url: proxy.url, timeout: 600_000 });
-    const lease = await lock.acquire(wish('job'));
+    const lease = await lock.acquire(lockRequest('job'));
     proxy.cause('fall silent', RENEW);
     await lease.extend(DAY);
     expect([proxy.pending, lease.remaining > DAY / 2]).toEqual([0, true]);
@@ -254,7 +258,7 @@ describeOnSql('sqlLock', (scene) => {
 
   it('tells only the holder whose row is gone, of those that renew together', async () => {
     const lock = await open();
-    const leases = await Promise.all(keys(4).map((key) => lock.acquire(wish(key))));
+    const leases = await Promise.all(keys(4).map((key) => lock.acquire(lockRequest(key))));
     await query(scene.url, `DELETE FROM ${TABLE} WHERE name = 'job:2'`);
     const outcomes = await Promise.all(leases.map((lease) => outcome(lease.extend(DAY))));
     expect(outcomes).toEqual(['fine', 'fine', 'LOCK_LOST', 'fine']);
@@ -262,13 +266,13 @@ describeOnSql('sqlLock', (scene) => {
 
   it('keeps leases and holdAtLeast through a crash of the database', async () => {
     const [lock, other] = [await open(), await open()];
-    const lease = await lock.acquire(wish('job', { ttl: 600_000 }));
-    await lock.acquire(wish('tick', { holdAtLeast: DAY }));
+    const lease = await lock.acquire(lockRequest('job', { ttl: 600_000 }));
+    await lock.acquire(lockRequest('tick', { holdAtLeast: DAY }));
     // These servers write their log once a second. DDL writes it at once.
     await query(scene.url, 'CREATE TABLE flushed (id int)');
     await scene.server.kill();
     await scene.server.restart();
-    expect(await outcome(other.acquire(wish('job', ONCE)))).toBe('LOCK_BUSY');
+    expect(await outcome(other.acquire(lockRequest('job', ONCE)))).toBe('LOCK_BUSY');
     expect((await other.inspect('tick')).holders[0]?.remaining).toBeGreaterThan(DAY / 2);
     await lease.release();
     expect(await tokenOf(other)).toBeGreaterThan(Number(lease.token));
@@ -282,10 +286,10 @@ describeOnSql('sqlLock', (scene) => {
 
     it('learns why, though others have held the lock since', async () => {
       const [lock, operator] = [await open(), await open()];
-      const lease = await lock.acquire(wish('job', LONG));
+      const lease = await lock.acquire(lockRequest('job', LONG));
       await operator.forceRelease('job');
       await tokenOf(operator);
-      const next = await operator.acquire(wish('job', LONG));
+      const next = await operator.acquire(lockRequest('job', LONG));
       expect(await reasonOf(lease)).toBe(FORCED);
       expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key: 'job', strategy: 'sql' });
       expect(await operator.list({ limit: 10 })).toMatchObject([{ holders: [{ token: next.token }] }]);
@@ -293,9 +297,9 @@ describeOnSql('sqlLock', (scene) => {
 
     it('is told apart from holders that lost their row', async () => {
       const [lock, operator] = [await open(), await open()];
-      await lock.acquire(wish('job:1', LONG));
+      await lock.acquire(lockRequest('job:1', LONG));
       await lock.forceRelease('job:1');
-      const leases = await Promise.all(keys(4).map((key) => lock.acquire(wish(key, LONG))));
+      const leases = await Promise.all(keys(4).map((key) => lock.acquire(lockRequest(key, LONG))));
       await operator.forceRelease('job:2');
       await query(scene.url, `UPDATE ${TABLE} SET owner = '' WHERE name = 'job:1'`);
       expect(await Promise.all(leases.map(reasonOf))).toEqual([
@@ -309,7 +313,7 @@ describeOnSql('sqlLock', (scene) => {
     it('learns why when the reply to the operator is lost', async () => {
       const proxy = await scene.openProxy();
       const [lock, operator] = [await open(), await open({ url: proxy.url, timeout: 60_000 })];
-      const lease = await lock.acquire(wish('job', LONG));
+      const lease = await lock.acquire(lockRequest('job', LONG));
       proxy.cause('lose the reply', /INSERT INTO/);
       expect(await operator.forceRelease('job')).toBe(true);
       expect([proxy.pending, await reasonOf(lease)]).toEqual([0, FORCED]);
@@ -318,17 +322,17 @@ describeOnSql('sqlLock', (scene) => {
     it('keeps the lock when the release of an earlier token is repeated', async () => {
       const proxy = await scene.openProxy();
       const [lock, operator] = [await open(), await open({ url: proxy.url, timeout: 60_000 })];
-      const { token = 0 } = await lock.acquire(wish('job', LONG));
+      const { token = 0 } = await lock.acquire(lockRequest('job', LONG));
       proxy.cause('lose the reply', /UPDATE[^]*expires_at = 0/);
       expect(await operator.forceReleaseByToken?.('job', token)).toBe(true);
-      const next = await operator.acquire(wish('job', LONG));
+      const next = await operator.acquire(lockRequest('job', LONG));
       expect(await operator.forceReleaseByToken?.('job', token)).toBe(false);
       expect([proxy.pending, await reasonOf(next)]).toEqual([0, undefined]);
     });
 
     it('learns why until its lease would have ended, then no row remains', async () => {
       const [lock, operator] = [await open(), await open()];
-      const lease = await lock.acquire(wish('job', { ttl: DAY }));
+      const lease = await lock.acquire(lockRequest('job', { ttl: DAY }));
       await operator.forceRelease('job');
       const purgeAfter = async (time: number): Promise<void> => {
         await query(scene.url, `UPDATE ${TABLE} SET token = token - ${time}000`);
@@ -344,9 +348,12 @@ describeOnSql('sqlLock', (scene) => {
   describe('for people', () => {
     it('lists the holders of all processes, with names, tokens and times', async () => {
       const [one, other, watcher] = [await open(), await open(), await open()];
-      await (await one.acquire(wish('tick', { holdAtLeast: DAY }))).release();
+      await (await one.acquire(lockRequest('tick', { holdAtLeast: DAY }))).release();
       await tokenOf(one, 'free');
-      const leases = [await one.acquire(wish('job:Ä 100%')), await other.acquire(wish("job:it's"))];
+      const leases = [
+        await one.acquire(lockRequest('job:Ä 100%')),
+        await other.acquire(lockRequest("job:it's")),
+      ];
       await query(scene.url, `UPDATE ${TABLE} SET taken_at = taken_at - 3600000 WHERE name LIKE '%100%'`);
       const locks = await watcher.list({ limit: 10 });
       expect(locks.map(({ key }) => key)).toEqual(['job:Ä 100%', "job:it's", 'tick']);
@@ -356,7 +363,7 @@ describeOnSql('sqlLock', (scene) => {
       expect(holders[0]?.name).toContain(`process ${process.pid} on ${hostname()}`);
       expect(new Set(holders.map(({ name }) => name)).size).toBe(3);
       expect(holders[2]?.name).toBe(HELD_AT_LEAST);
-      await expect(watcher.acquire(wish("job:it's", ONCE))).rejects.toMatchObject({
+      await expect(watcher.acquire(lockRequest("job:it's", ONCE))).rejects.toMatchObject({
         holder: holders[1]?.name,
       });
 
@@ -373,9 +380,9 @@ describeOnSql('sqlLock', (scene) => {
 
     it('releases by force only the holder with the token, and ends a holdAtLeast', async () => {
       const [lock, operator] = [await open(), await open()];
-      const { token = 0 } = await lock.acquire(wish('job', { holdAtLeast: DAY }));
+      const { token = 0 } = await lock.acquire(lockRequest('job', { holdAtLeast: DAY }));
       expect(await operator.forceRelease('job', token - 1)).toBe(false);
-      expect(await outcome(operator.acquire(wish('job', ONCE)))).toBe('LOCK_BUSY');
+      expect(await outcome(operator.acquire(lockRequest('job', ONCE)))).toBe('LOCK_BUSY');
       expect(await operator.forceRelease('job', token)).toBe(true);
       await lock.close();
       expect(await tokenOf(operator)).toBeGreaterThan(token);

@@ -1,7 +1,7 @@
 import { randomBytes } from 'node:crypto';
 import { cachePassword } from '../../support/servers/mysql-server';
 import { describeOnSql, query } from '../../support/sql-locks';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { schemaScript } from '../../../libs/lock/src/cli/schema-script';
 
 const ONCE = { waitTime: 0 };
@@ -27,7 +27,7 @@ describeOnSql('the table of sqlLock', (scene) => {
   it('is created once when ten servers start their jobs together', async () => {
     const servers = Array.from({ length: 10 }, () => locks.build({ url: scene.url, timeout: 60_000 }));
     const jobs = servers.flatMap((lock, index) =>
-      ['job', `own:${index}`].map((key) => lock.acquire(wish(key, ONCE))),
+      ['job', `own:${index}`].map((key) => lock.acquire(lockRequest(key, ONCE))),
     );
     const outcomes = await Promise.all(jobs.map(outcome));
     expect(outcomes.sort()).toEqual([
@@ -39,13 +39,13 @@ describeOnSql('the table of sqlLock', (scene) => {
   it('is created again after it was dropped', async () => {
     const lock = await locks.open({ url: scene.url });
     await query(scene.url, 'DROP TABLE distributed_lock_lease');
-    expect(await outcome(lock.acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome(lock.acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 
   it('is not created with createTable: false', async () => {
     const options = { url: scene.url, createTable: 'false' };
     await expect(locks.open(options)).rejects.toThrow(/createTable: false.*schema \w+ --leases/);
-    expect(await outcome(locks.build(options).acquire(wish('job')))).toBe('LOCK_CONFIGURATION');
+    expect(await outcome(locks.build(options).acquire(lockRequest('job')))).toBe('LOCK_CONFIGURATION');
   });
 
   it('serves a user who may not create it, after the printed script has run', async () => {
@@ -60,7 +60,7 @@ describeOnSql('the table of sqlLock', (scene) => {
     } as const;
     const script = schemaScript({ ...command, users: [name] });
     for (let run = 0; run < 2; run += 1) await query(scene.url, ...script.split(/\n(?=-- )/));
-    expect(await outcome((await locks.open({ url })).acquire(wish('job', ONCE)))).toBe('fine');
+    expect(await outcome((await locks.open({ url })).acquire(lockRequest('job', ONCE)))).toBe('fine');
   });
 
   if (isPostgres) {
@@ -69,9 +69,9 @@ describeOnSql('the table of sqlLock', (scene) => {
       await query(scene.url, `CREATE SCHEMA shop AUTHORIZATION ${name}`);
       await expect(locks.open({ url })).rejects.toThrow('the option schema');
       await expect(locks.open({ url, schema: 'shop', createTable: false })).rejects.toThrow('--schema NAME');
-      expect(await outcome((await locks.open({ url, schema: 'shop' })).acquire(wish('job', ONCE)))).toBe(
-        'fine',
-      );
+      expect(
+        await outcome((await locks.open({ url, schema: 'shop' })).acquire(lockRequest('job', ONCE))),
+      ).toBe('fine');
     });
   }
 
@@ -95,7 +95,7 @@ describeOnSql('the table of sqlLock', (scene) => {
     ];
     const outcomes: string[] = [];
     for (const each of options)
-      outcomes.push(await outcome((await locks.open(each)).acquire(wish('job', ONCE))));
+      outcomes.push(await outcome((await locks.open(each)).acquire(lockRequest('job', ONCE))));
     expect(outcomes).toEqual(['fine', 'LOCK_BUSY', 'fine']);
   });
 
@@ -116,7 +116,7 @@ describeOnSql('the table of sqlLock', (scene) => {
       '😀'.repeat(256),
       `${'😀'.repeat(255)}😁`,
     ];
-    for (const key of keys) await lock.acquire(wish(key, { ...ONCE, ttl: 60_000 }));
+    for (const key of keys) await lock.acquire(lockRequest(key, { ...ONCE, ttl: 60_000 }));
     expect((await lock.list({ limit: 100 })).map(({ key }) => key).sort()).toEqual(keys.sort());
   });
 });

@@ -223,7 +223,7 @@ export function orConflict<T>(work: Promise<T>): Promise<T | typeof CONFLICT> {
   });
 }
 
-export function wish(key: string, request: Partial<LockRequest> = {}): LockRequest {
+export function lockRequest(key: string, request: Partial<LockRequest> = {}): LockRequest {
   return { key, waitTime: 10_000, ttl: 10_000, holdAtLeast: 0, ...request };
 }
 

@@ -1,7 +1,7 @@
 import { once } from 'node:events';
 import { type AddressInfo, connect, createServer, type Server, type Socket } from 'node:net';
 import type { DataSource } from 'typeorm';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 
 describeOnDatabases('a connection that ends in the moment of its checkout', (bench, isPostgres) => {
   let road: CheckoutRoad;
@@ -43,10 +43,10 @@ describeOnDatabases('a connection that ends in the moment of its checkout', (ben
   it('fails one call as unavailable, and keeps the process alive', async () => {
     const dataSource = await openDataSourceOnRoad();
     const strategy = bench.strategy({ maxConnections: 3 }, dataSource);
-    const first = await strategy.acquire(wish('first'));
-    expect(await outcome(strategy.acquire(wish('second')))).toBe('LOCK_UNAVAILABLE');
+    const first = await strategy.acquire(lockRequest('first'));
+    expect(await outcome(strategy.acquire(lockRequest('second')))).toBe('LOCK_UNAVAILABLE');
     road.endNext = undefined;
-    const next = await strategy.acquire(wish('second'));
+    const next = await strategy.acquire(lockRequest('second'));
     await next.release();
     await first.release();
   });

@@ -1,5 +1,5 @@
 import type { DataSource } from 'typeorm';
-import { describeOnDatabases, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, lockRequest } from '../../support/typeorm/lock-bench';
 import { Stock } from '../../support/typeorm/stock.entity';
 
 const CALLERS = 200;
@@ -21,7 +21,7 @@ describeOnDatabases('the pool under typeormLock', (bench) => {
       most = Math.max(most, now);
     });
     const buy = async (): Promise<void> => {
-      const lease = await strategy.acquire(wish('stock:1', { waitTime: 60_000 }));
+      const lease = await strategy.acquire(lockRequest('stock:1', { waitTime: 60_000 }));
       await lease.transaction?.run(async () => {
         const stock = await stocks.findOneByOrFail({ id: 1 });
         await stocks.update({ id: 1 }, { quantity: stock.quantity - 1 });
@@ -46,7 +46,7 @@ describeOnDatabases('the pool under typeormLock', (bench) => {
     });
     await Promise.all(
       Array.from({ length: 60 }, async (_, key) => {
-        const lease = await strategy.acquire(wish(`key:${key}`, { waitTime: 60_000 }));
+        const lease = await strategy.acquire(lockRequest(`key:${key}`, { waitTime: 60_000 }));
         await lease.release();
       }),
     );

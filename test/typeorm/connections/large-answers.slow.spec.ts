@@ -2,7 +2,7 @@ import { fork } from 'node:child_process';
 import { once } from 'node:events';
 import type { Readable } from 'node:stream';
 import { compiledWorker } from '../../support/compiled-worker';
-import { describeOnDatabases, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, lockRequest } from '../../support/typeorm/lock-bench';
 import { needsLinux, notRun } from '../../support/not-run';
 
 const TTL = 1_000;
@@ -18,7 +18,7 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
     });
     try {
       await once(holder, 'message');
-      const next = await bench.strategy().acquire(wish('large', { waitTime: 15 * TTL }));
+      const next = await bench.strategy().acquire(lockRequest('large', { waitTime: 15 * TTL }));
       await next.release();
     } finally {
       const gone = once(holder, 'exit');
@@ -34,7 +34,7 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
     const dataSource = await bench.openDataSource();
     // On a busy machine it takes a while to open the connection that asks whether the server still sends.
     const ttl = 3 * TTL;
-    const lease = await bench.strategy({}, dataSource).acquire(wish('slow', { ttl }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('slow', { ttl }));
     const received = await lease.transaction?.run(async () => {
       const runner = dataSource.createQueryRunner();
       const series = bench.series(rows);
@@ -56,7 +56,7 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
   it('keeps the lock while a parallel query waits for a stream that is read', async () => {
     const dataSource = await bench.openDataSource();
     const ttl = 3 * TTL;
-    const lease = await bench.strategy({}, dataSource).acquire(wish('parallel', { ttl }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('parallel', { ttl }));
     await lease.transaction?.run(async () => {
       const series = bench.series(20);
       const stream = (await dataSource.createQueryRunner().stream(`SELECT 1 FROM ${series}`)) as Readable;
@@ -82,7 +82,7 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
       );
     const before = await timeouts();
     for (const isCommitted of [true, false]) {
-      const lease = await strategy.acquire(wish('pool'));
+      const lease = await strategy.acquire(lockRequest('pool'));
       expect(await lease.transaction?.run(timeouts)).not.toEqual(before);
       await lease.extend(60_000);
       if (isCommitted) await lease.transaction?.commit();

@@ -3,7 +3,7 @@ import QueryStream from 'pg-query-stream';
 import type { DataSource } from 'typeorm';
 import { TcpProxy } from '../../support/tcp-proxy';
 import { eventually } from '../../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/wait-limit';
@@ -39,7 +39,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     const dataSource = await openThroughProxy();
     const ttl = 3 * TTL;
     proxy.slowDown(() => 50); // The transaction begins later than we think.
-    const lease = await bench.strategy({}, dataSource).acquire(wish('long', { ttl }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('long', { ttl }));
     proxy.slowDown(undefined);
     let isRunning = true;
     let least = Infinity;
@@ -47,7 +47,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     const done = query?.finally(() => {
       isRunning = false;
     });
-    const other = outcome(bench.strategy().acquire(wish('long', { waitTime: 2 * ttl })));
+    const other = outcome(bench.strategy().acquire(lockRequest('long', { waitTime: 2 * ttl })));
     await eventually('the query is answered', () => {
       least = Math.min(least, lease.remaining);
       return !isRunning;
@@ -63,7 +63,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
   it('keeps the lock when it runs on the raw client of the driver', async () => {
     const dataSource = await bench.openDataSource();
     const ttl = 2 * TTL;
-    const lease = await bench.strategy({}, dataSource).acquire(wish('raw', { ttl }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('raw', { ttl }));
     await lease.transaction?.run(async () => {
       const client = (await dataSource.createQueryRunner().connect()) as RawClient;
       await new Promise((resolve) => client.query(sleepFor((3 * ttl) / 1_000), resolve));
@@ -76,7 +76,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
   it('lets the method extend the lock while it reads from the raw client of the driver', async () => {
     if (!isPostgres) notRun('Applies to PostgreSQL only.'); // Only `pg` keeps later queries waiting for the reader.
     const dataSource = await bench.openDataSource();
-    const lease = await bench.strategy({}, dataSource).acquire(wish('cursor', { ttl: TTL }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('cursor', { ttl: TTL }));
     let rows = 0;
     await lease.transaction?.run(async () => {
       const client = (await dataSource.createQueryRunner().connect()) as {
@@ -95,10 +95,10 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
 
   it('ends the lock before the next grant when the server never received it', async () => {
     const dataSource = await openThroughProxy();
-    const lease = await bench.strategy({}, dataSource).acquire(wish('unheard', { ttl: TTL }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('unheard', { ttl: TTL }));
     proxy.fallSilent();
     const query = lease.transaction?.run(() => outcome(dataSource.query('SELECT 1')));
-    const next = await bench.strategy().acquire(wish('unheard', { waitTime: 20 * TTL }));
+    const next = await bench.strategy().acquire(lockRequest('unheard', { waitTime: 20 * TTL }));
     expect(lease.remaining).toBe(0);
     await eventually('the signal aborts', () => lease.signal.aborted);
     expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST' });
@@ -110,7 +110,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
 
   it('rejects an extension behind it when the server receives nothing any more', async () => {
     const dataSource = await openThroughProxy();
-    const lease = await bench.strategy({}, dataSource).acquire(wish('unextended', { ttl: TTL }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('unextended', { ttl: TTL }));
     await lease.transaction?.run(async () => {
       const client = (await dataSource.createQueryRunner().connect()) as RawClient;
       proxy.fallSilent();
@@ -123,7 +123,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
 
   it('does not make a commit wait for longer than the ttl when the server receives nothing any more', async () => {
     const dataSource = await openThroughProxy();
-    const lease = await bench.strategy({}, dataSource).acquire(wish('silent', { ttl: TTL }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('silent', { ttl: TTL }));
     proxy.fallSilent();
     await eventually('a renewal is under way', () => lease.remaining < TTL / 2);
     const committed = lease.transaction?.commit() ?? Promise.resolve();
@@ -138,7 +138,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     await blocker.query("INSERT INTO stock (id, sku, quantity) VALUES (1, 'chair', 10)");
     await blocker.query('BEGIN');
     await blocker.query('UPDATE stock SET quantity = 9');
-    const lease = await bench.strategy({}, dataSource).acquire(wish('left'));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('left'));
     let query: Promise<string> | undefined;
     await lease.transaction?.run(async () => {
       query = outcome(dataSource.query('UPDATE stock SET quantity = 8'));
@@ -146,7 +146,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
     });
     await outcome(lease.release());
     expect(await query).not.toBe('fine');
-    const next = await bench.strategy().acquire(wish('left', { waitTime: 2_000 }));
+    const next = await bench.strategy().acquire(lockRequest('left', { waitTime: 2_000 }));
     await next.release();
     await blocker.query('ROLLBACK');
     await blocker.release();

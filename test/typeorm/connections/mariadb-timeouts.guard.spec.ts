@@ -1,5 +1,5 @@
 import { startMariadb } from '../../support/servers/mariadb-server';
-import { LockBench, outcome, wish } from '../../support/typeorm/lock-bench';
+import { LockBench, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 
 describe('typeormLock on a MariaDB whose commits are slow', () => {
@@ -29,7 +29,7 @@ describe('typeormLock on a MariaDB whose commits are slow', () => {
     await bench.dataSource.query('DELETE FROM stock_order');
     const dataSource = await bench.openDataSource({ poolSize: 1 });
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('interrupted'));
+    const lease = await strategy.acquire(lockRequest('interrupted'));
     const session = await lease.transaction?.run(async () => {
       await dataSource.getRepository(Order).insert({ buyer: 'a' });
       await dataSource.query('SET SESSION max_statement_time = 0.5'); // must not interrupt the COMMIT
@@ -46,7 +46,7 @@ describe('typeormLock on a MariaDB whose commits are slow', () => {
     await outcome(lease.release());
     await dataSource.query('SET @before = 0, @after = 0');
     // Its transaction begins on the same connection.
-    const next = await strategy.acquire(wish('next'));
+    const next = await strategy.acquire(lockRequest('next'));
     await next.release();
     expect(await bench.dataSource.getRepository(Order).count()).toBe(orders);
   });
@@ -76,7 +76,7 @@ describe.each(['ON', 'OFF'])('typeormLock on MariaDB with innodb_rollback_on_tim
   it('loses the lock when a lock wait timeout rolls back its transaction', async () => {
     const dataSource = await bench.openDataSource();
     const orders = dataSource.getRepository(Order);
-    const lease = await bench.strategy({}, dataSource).acquire(wish('report'));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('report'));
     const other = bench.dataSource.createQueryRunner();
     await other.query('START TRANSACTION');
     await other.query('SELECT * FROM stock WHERE id = 1 FOR UPDATE');
@@ -99,11 +99,11 @@ describe.each(['ON', 'OFF'])('typeormLock on MariaDB with innodb_rollback_on_tim
   it.each([0, 100])('keeps the lock when a nested lock is busy for %i ms', async (waitTime) => {
     const dataSource = await bench.openDataSource();
     const strategy = bench.strategy({}, dataSource);
-    const holder = await bench.strategy().acquire(wish('nested'));
-    const lease = await strategy.acquire(wish('outer'));
+    const holder = await bench.strategy().acquire(lockRequest('nested'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
       await dataSource.getRepository(Order).insert({ buyer: 'before' });
-      expect(await outcome(strategy.acquire(wish('nested', { waitTime })))).toBe('LOCK_BUSY');
+      expect(await outcome(strategy.acquire(lockRequest('nested', { waitTime })))).toBe('LOCK_BUSY');
     });
     await lease.transaction?.commit();
     await lease.release();
@@ -119,7 +119,7 @@ it('loses the lock of typeormLock when the lock table of MariaDB is full', async
   const columns = Array.from({ length: 31 }, (_, column) => `c${column} char(255) DEFAULT ''`).join();
   await dataSource.query(`CREATE TABLE wide (id int PRIMARY KEY, ${columns}) CHARACTER SET ascii`);
   await dataSource.query('INSERT INTO wide (id) SELECT seq FROM seq_1_to_70000');
-  const lease = await bench.strategy().acquire(wish('full'));
+  const lease = await bench.strategy().acquire(lockRequest('full'));
   const written = await lease.transaction?.run(async () => {
     const lockAll = async (): Promise<void> => {
       for (const lock of ['LOCK IN SHARE MODE', 'FOR UPDATE']) {

@@ -4,7 +4,7 @@ import { type AddressInfo, connect, createServer, type Server } from 'node:net';
 import { Logger } from '@nestjs/common';
 import type { LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
 import { eventually } from '../../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
 import { Stock } from '../../support/typeorm/stock.entity';
 import type { LockLink } from '../../../libs/lock/src/data-layers/typeorm/session/lock-link';
@@ -65,7 +65,7 @@ describeOnDatabases('the session of other code', (bench, isPostgres, isMysql) =>
   };
 
   async function lockOnce(strategy: LockStrategy, key: string, request = {}) {
-    const lease = await strategy.acquire(wish(key, { waitTime: 60_000, ...request }));
+    const lease = await strategy.acquire(lockRequest(key, { waitTime: 60_000, ...request }));
     await lease.transaction?.commit();
     await lease.release();
   }
@@ -73,7 +73,7 @@ describeOnDatabases('the session of other code', (bench, isPostgres, isMysql) =>
   /** A call waits in the database, and a process behind a proxy is greeted with its number. */
   async function besideWaiter(test: (process: Awaited<ReturnType<typeof openProcess>>) => Promise<void>) {
     await lockOnce(bench.strategy(), 'wanted');
-    const holder = await bench.strategy().acquire(wish('wanted', { ttl: 60_000 }));
+    const holder = await bench.strategy().acquire(lockRequest('wanted', { ttl: 60_000 }));
     const other = await openProcess(bench.server.url, 1);
     const waiting = outcome(lockOnce(other.strategy, 'wanted'));
     await untilWaiting('wanted', 1);
@@ -96,8 +96,8 @@ describeOnDatabases('the session of other code', (bench, isPostgres, isMysql) =>
     'no transaction': (_process, work) => work(),
     'the application’s transaction': ({ dataSource }, work) => dataSource.transaction(work),
     async 'a lock that came with a commit'({ strategy }, work) {
-      const first = await strategy.acquire(wish('outer'));
-      const next = strategy.acquire(wish('outer'));
+      const first = await strategy.acquire(lockRequest('outer'));
+      const next = strategy.acquire(lockRequest('outer'));
       await first.transaction?.commit();
       const lease = await next;
       await lease.transaction?.run(work);
@@ -140,7 +140,7 @@ describeOnDatabases('the session of other code', (bench, isPostgres, isMysql) =>
     const brake = bench.dataSource.createQueryRunner();
     await brake.query("DO GET_LOCK('brake', 0)");
     const working = outcome(other.dataSource.query("DO GET_LOCK('brake', 60), RELEASE_LOCK('brake')"));
-    const lease: StrategyLease = await process.strategy.acquire(wish('lost'));
+    const lease: StrategyLease = await process.strategy.acquire(lockRequest('lost'));
     Object.assign((lease.transaction as LockLink).session.grant, { session: other.number });
     await process.strategy.forceRelease?.('lost', Number(lease.token));
     await brake.query("DO RELEASE_LOCK('brake')");

@@ -2,7 +2,7 @@ import { once } from 'node:events';
 import { type AddressInfo, connect, createServer, type Server } from 'node:net';
 import { type DataSource, EntitySchema } from 'typeorm';
 import { startPostgres } from '../../support/servers/postgres-server';
-import { LockBench, outcome, wish } from '../../support/typeorm/lock-bench';
+import { LockBench, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { prepareDatabase } from '../../support/typeorm/lock-data-source';
 
 const Place = new EntitySchema<{ readonly name: string }>({
@@ -46,18 +46,20 @@ describe('typeormLock on PostgreSQL', () => {
   it('grants locks in new sessions after another session failed to lift the sequence', async () => {
     const readOnly = { extra: { options: '-c default_transaction_read_only=on' } };
     const broken = await bench.openDataSource({ more: readOnly });
-    expect(await outcome(bench.strategy({}, broken).acquire(wish('read-only')))).toBe('LOCK_UNAVAILABLE');
+    expect(await outcome(bench.strategy({}, broken).acquire(lockRequest('read-only')))).toBe(
+      'LOCK_UNAVAILABLE',
+    );
     const strategy = bench.strategy({}, await bench.openDataSource());
-    const lease = await strategy.acquire(wish('new-session', { waitTime: 1_000 }));
+    const lease = await strategy.acquire(lockRequest('new-session', { waitTime: 1_000 }));
     await lease.release();
   });
 
   it('tells a failed query from a busy nested lock when the server translates its messages', async () => {
-    const other = await bench.strategy().acquire(wish('busy'));
+    const other = await bench.strategy().acquire(lockRequest('busy'));
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('translated'));
+    const lease = await strategy.acquire(lockRequest('translated'));
     await lease.transaction?.run(async () => {
-      expect(await outcome(strategy.acquire(wish('busy', { waitTime: 500 })))).toBe('LOCK_BUSY');
+      expect(await outcome(strategy.acquire(lockRequest('busy', { waitTime: 500 })))).toBe('LOCK_BUSY');
       expect(lease.isLost).toBe(false);
       expect(await outcome(dataSource.query('SELECT 1 / 0'))).toBe('22012');
     });
@@ -76,9 +78,9 @@ describe('typeormLock on PostgreSQL', () => {
     await prepareDatabase(latin);
     const strategy = bench.strategy({ maxConnections: 1, resources: { place: Place } }, latin);
     for (const key of ['place:%00', 'place:서울']) {
-      const lease = await strategy.acquire(wish('holder'));
+      const lease = await strategy.acquire(lockRequest('holder'));
       await lease.transaction?.run(() => latin.getRepository(Place).insert({ name: `before ${key.length}` }));
-      const next = outcome(strategy.acquire(wish(key)));
+      const next = outcome(strategy.acquire(lockRequest(key)));
       await new Promise((resolve) => setImmediate(resolve));
       expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('fine');
       await lease.release();
@@ -90,7 +92,7 @@ describe('typeormLock on PostgreSQL', () => {
   it('rejects when the commit is refused behind a query that has timed out', async () => {
     const source = await bench.openDataSource({ more: { extra: { query_timeout: 2_000 } } });
     await source.query('CREATE TABLE late (id int REFERENCES stock (id) DEFERRABLE INITIALLY DEFERRED)');
-    const lease = await bench.strategy({}, source).acquire(wish('refused'));
+    const lease = await bench.strategy({}, source).acquire(lockRequest('refused'));
     await lease.transaction?.run(async () => {
       await source.query('INSERT INTO late VALUES (404)');
       expect(await outcome(source.query('SELECT pg_sleep(5)'))).toBe('Query read timeout');

@@ -1,6 +1,6 @@
 import { eventually } from '../../support/eventually';
 import { type PgbouncerServer, startPgbouncer } from '../../support/servers/pgbouncer-server';
-import { anyPostgres, LockBench, outcome, wish } from '../../support/typeorm/lock-bench';
+import { anyPostgres, LockBench, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
 import { Stock } from '../../support/typeorm/stock.entity';
@@ -35,10 +35,10 @@ describe('typeormLock behind PgBouncer', () => {
     ).length;
 
   it('leaves no wait in the server after an abort', async () => {
-    const holder = await bench.strategy().acquire(wish('report'));
+    const holder = await bench.strategy().acquire(lockRequest('report'));
     const abort = new AbortController();
     const call = outcome(
-      bench.strategy({}, behind).acquire(wish('report', { waitTime: Infinity, signal: abort.signal })),
+      bench.strategy({}, behind).acquire(lockRequest('report', { waitTime: Infinity, signal: abort.signal })),
     );
     await eventually('it waits', async () => (await waiting()) === 1);
     abort.abort(new Error('enough'));
@@ -50,7 +50,7 @@ describe('typeormLock behind PgBouncer', () => {
   it('loses no update of two servers', async () => {
     const servers = [1, 2].map(() => bench.strategy({ resources: { stock: Stock } }, behind));
     const add = async (index: number): Promise<void> => {
-      const lease = await servers[index % 2]?.acquire(wish('stock:1', { waitTime: 60_000 }));
+      const lease = await servers[index % 2]?.acquire(lockRequest('stock:1', { waitTime: 60_000 }));
       await lease?.transaction?.run(async () => {
         const { quantity } = await behind.manager.findOneByOrFail(Stock, { id: 1 });
         await behind.manager.update(Stock, 1, { quantity: quantity + 1 });
@@ -69,7 +69,7 @@ it('sends no setting that would pin RDS Proxy, to lock, fence and renew', async 
   const dataSource = await bench.openDataSource({ more: { logger } });
   const lease = await bench
     .strategy({ resources: { stock: Stock } }, dataSource)
-    .acquire(wish('stock:1', { ttl: 3_000 }));
+    .acquire(lockRequest('stock:1', { ttl: 3_000 }));
   await eventually('the lease is renewed', () => sent.includes('SELECT 1'));
   await lease.release();
   const request = { fences: [{ key: 'a', token: 1 }], signal: new AbortController().signal };

@@ -8,7 +8,7 @@ import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { DATA_LAYERS } from '../../support/cls/data-layers';
 import { eventually } from '../../support/eventually';
 import { TcpProxy } from '../../support/tcp-proxy';
-import { describeOnDatabases, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, lockRequest } from '../../support/typeorm/lock-bench';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 
 describeOnDatabases('the password of the database', (bench) => {
@@ -33,16 +33,16 @@ describeOnDatabases('the password of the database', (bench) => {
     const dataSource = await openDataSource(url.href);
     const [strategy, transactions] = [bench.strategy({}, dataSource), bench.transactions({}, dataSource)];
     const request = { fences: [{ key: 'fence', token: 1 }], signal: new AbortController().signal };
-    const other = await bench.strategy().acquire(wish('waited'));
-    const held = await strategy.acquire(wish('held'));
-    const waiting = failure(strategy.acquire(wish('waited')));
+    const other = await bench.strategy().acquire(lockRequest('waited'));
+    const held = await strategy.acquire(lockRequest('held'));
+    const waiting = failure(strategy.acquire(lockRequest('waited')));
     await eventually('it waits', async () => (await strategy.inspect?.('waited'))?.waiters.length === 1);
     await failure(transactions.run(request, () => proxy.close()));
     await eventually('it is lost', () => held.signal.aborted);
     told.push(held.signal.reason);
     const later = [
       held.extend(60_000),
-      strategy.acquire(wish('new')),
+      strategy.acquire(lockRequest('new')),
       transactions.run(request, () => Promise.resolve()),
     ];
     await Promise.all([waiting, ...later.map(failure)]);

@@ -7,7 +7,7 @@ import {
 } from 'nestjs-distributed-lock/typeorm';
 import type { DataSource, MigrationInterface, QueryRunner } from 'typeorm';
 import { notRun } from '../../support/not-run';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Stock } from '../../support/typeorm/stock.entity';
 
 beforeAll(() => void Logger.overrideLogger(false));
@@ -30,7 +30,7 @@ describeOnDatabases('the application’s pool', (bench, isPostgres, isMysql) => 
   async function useLocks(dataSource: DataSource) {
     const strategy = bench.strategy({ resources: { stock: Stock } }, dataSource);
     const lock = async (key: string, request = {}, work = () => Promise.resolve()) => {
-      const lease = await strategy.acquire(wish(key, request));
+      const lease = await strategy.acquire(lockRequest(key, request));
       await lease.transaction?.run(work);
       await lease.transaction?.commit();
       await lease.release();
@@ -44,7 +44,7 @@ describeOnDatabases('the application’s pool', (bench, isPostgres, isMysql) => 
     await lock('outer', { holdAtLeast: 1 }, () => lock('stock:1').then(fence));
     await fence();
     await dataSource.transaction(() => lock('plain').then(() => lock('plain').then(fence)));
-    const holder = await bench.strategy().acquire(wish('held'));
+    const holder = await bench.strategy().acquire(lockRequest('held'));
     for (const waitTime of [0, 100]) expect(await outcome(lock('held', { waitTime }))).toBe('LOCK_BUSY');
     expect(await outcome(lock('stock:2'))).toBe('LOCK_TARGET_NOT_FOUND');
     await holder.release();
@@ -108,7 +108,7 @@ describeOnDatabases('the application’s pool', (bench, isPostgres, isMysql) => 
     const strategy = bench.strategy({}, dataSource);
     await strategy.connect?.();
     await dataSource.query("DO GET_LOCK('of the application', 0)");
-    await dataSource.transaction(async () => (await strategy.acquire(wish('plain'))).release());
+    await dataSource.transaction(async () => (await strategy.acquire(lockRequest('plain'))).release());
     const held = "SELECT CONCAT_WS(' ', RELEASE_LOCK('of the application'), RELEASE_ALL_LOCKS()) AS held";
     expect(await dataSource.query(held)).toEqual([{ held: '1 0' }]);
   });

@@ -1,14 +1,14 @@
 import { type LeaseTransaction, LockService, type LockStrategy } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { compileWithDataSource } from '../../support/typeorm/application';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Order } from '../../support/typeorm/stock.entity';
 
 describeOnDatabases('the transaction of typeormLock()', (bench) => {
   const write = (buyer: string, source = bench.dataSource) => source.manager.insert(Order, { buyer });
   const stored = async () => (await bench.dataSource.manager.find(Order)).map(({ buyer }) => buyer).sort();
   const acquire = async (strategy: LockStrategy) => {
-    const { token, transaction } = await strategy.acquire(wish('key'));
+    const { token, transaction } = await strategy.acquire(lockRequest('key'));
     return { token, transaction: transaction as LeaseTransaction };
   };
 

@@ -11,7 +11,7 @@ import {
   runInTransaction,
   StorageDriver,
 } from 'typeorm-transactional';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 
 initializeTransactionalContext({ storageDriver: StorageDriver.ASYNC_LOCAL_STORAGE });
@@ -37,7 +37,7 @@ describeOnDatabases('beside other transactions', (bench) => {
 
     it('makes a transaction inside a lock a savepoint of it', async () => {
       const strategy = bench.strategy({ resources: { stock: Stock } }, dataSource);
-      const lease = await strategy.acquire(wish('stock:1'));
+      const lease = await strategy.acquire(lockRequest('stock:1'));
       await lease.transaction?.run(async () => {
         await runInTransaction(() => dataSource.getRepository(Order).insert({ buyer: 'kept' }));
         const failing = runInTransaction(async () => {
@@ -55,9 +55,9 @@ describeOnDatabases('beside other transactions', (bench) => {
     it('keeps a lock inside a transaction until its commit', async () => {
       const strategy = bench.strategy({}, dataSource);
       await strategy.connect?.();
-      const elsewhere = () => outcome(bench.strategy().acquire(wish('inside', { waitTime: 0 })));
+      const elsewhere = () => outcome(bench.strategy().acquire(lockRequest('inside', { waitTime: 0 })));
       await runInTransaction(async () => {
-        await (await strategy.acquire(wish('inside'))).release();
+        await (await strategy.acquire(lockRequest('inside'))).release();
         expect(await elsewhere()).toBe('LOCK_BUSY');
       });
       expect(await elsewhere()).toBe('fine');
@@ -94,7 +94,7 @@ describeOnDatabases('beside other transactions', (bench) => {
 
     it('makes a transaction inside a lock a savepoint of it', async () => {
       const strategy = bench.strategy({}, dataSource);
-      const lease = await strategy.acquire(wish('outside'));
+      const lease = await strategy.acquire(lockRequest('outside'));
       await lease.transaction?.run(() =>
         cls.run(async () => {
           await host.withTransaction(async () => {

@@ -7,7 +7,7 @@ import {
   type InsertEvent,
 } from 'typeorm';
 import { eventually } from '../../support/eventually';
-import { describeWithTwin, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeWithTwin, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../libs/lock/src/contracts/lock-strategy';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
@@ -99,7 +99,7 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   });
 
   const lock = (name = 'stock:1'): Promise<StrategyLease> =>
-    bench.strategy({ resources: { stock: Stock } }, dataSource).acquire(wish(name));
+    bench.strategy({ resources: { stock: Stock } }, dataSource).acquire(lockRequest(name));
   const ordersOutside = (): Promise<number> => outside.getRepository(Order).count();
 
   it.each(Object.entries(WRITES))('join by %s: undone by a rollback, kept by a commit', async (_, write) => {
@@ -191,11 +191,11 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
 
   it('lose everything when a nested transaction undoes a lock that is still held', async () => {
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
       const runner = dataSource.createQueryRunner();
       await runner.startTransaction();
-      const nested = await strategy.acquire(wish('inner')); // as a parallel call would
+      const nested = await strategy.acquire(lockRequest('inner')); // as a parallel call would
       await runner.rollbackTransaction();
       expect(nested.isLost).toBe(true);
       expect(await outcome(dataSource.getRepository(Order).insert({ buyer: 'a' }))).toBe('LOCK_LOST');
@@ -206,11 +206,11 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
 
   it('take away only a nested lock whose nested transaction fails', async () => {
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
       const runner = dataSource.createQueryRunner();
       await runner.startTransaction();
-      const nested = await strategy.acquire(wish('inner'));
+      const nested = await strategy.acquire(lockRequest('inner'));
       await outcome(runner.query('SELECT * FROM no_such_table'));
       expect(nested.isLost).toBe(isPostgres);
       await nested.release();
@@ -225,7 +225,7 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   it('lose the lock inside the loop over a stream, where they would wait for ever', async () => {
     const rows = Array.from({ length: 2_000 }, (_, buyer) => ({ buyer: String(buyer) }));
     await outside.getRepository(Order).insert(rows);
-    const lease = await bench.strategy({}, dataSource).acquire(wish('loop', { ttl: 1_000 }));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('loop', { ttl: 1_000 }));
     const reading = lease.transaction?.run(async () => {
       const orders = dataSource.getRepository(Order);
       const rows = (await orders.createQueryBuilder().stream())[Symbol.asyncIterator]();
@@ -234,7 +234,7 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
     expect(await outcome(reading ?? Promise.resolve())).toBe('LOCK_LOST');
     expect(String(lease.signal.reason)).toContain('waiting for a stream');
     await lease.release();
-    await (await bench.strategy({}, outside).acquire(wish('loop'))).release();
+    await (await bench.strategy({}, outside).acquire(lockRequest('loop'))).release();
   });
 
   it('may come from a subscriber that runs one after each query', async () => {
@@ -254,22 +254,24 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
 
   it('and locks are refused when the transaction around them was lost', async () => {
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
       await bench.strategy({}, outside).forceRelease?.('outer');
       await eventually('it notices the loss', () => lease.isLost === true);
-      expect(await outcome(strategy.acquire(wish('inner')))).toBe('LOCK_LOST');
+      expect(await outcome(strategy.acquire(lockRequest('inner')))).toBe('LOCK_LOST');
     });
     await lease.release();
   });
 
   it('go on when two nested locks are busy at the same time', async () => {
     const others = bench.strategy({}, outside);
-    const held = [await others.acquire(wish('one')), await others.acquire(wish('two'))];
+    const held = [await others.acquire(lockRequest('one')), await others.acquire(lockRequest('two'))];
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
-      const calls = ['one', 'two'].map((key) => outcome(strategy.acquire(wish(key, { waitTime: 1_500 }))));
+      const calls = ['one', 'two'].map((key) =>
+        outcome(strategy.acquire(lockRequest(key, { waitTime: 1_500 }))),
+      );
       expect(await Promise.all(calls)).toEqual(['LOCK_BUSY', 'LOCK_BUSY']);
       await dataSource.getRepository(Order).insert({ buyer: 'a' });
     });
@@ -279,13 +281,13 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   });
 
   it('wait on for a nested lock when a parallel call gives up', async () => {
-    const holder = await bench.strategy({}, outside).acquire(wish('one'));
+    const holder = await bench.strategy({}, outside).acquire(lockRequest('one'));
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
-      const waiting = outcome(strategy.acquire(wish('one')));
+      const waiting = outcome(strategy.acquire(lockRequest('one')));
       const abort = new AbortController();
-      const queued = outcome(strategy.acquire(wish('two', { signal: abort.signal })));
+      const queued = outcome(strategy.acquire(lockRequest('two', { signal: abort.signal })));
       await eventually(
         'the first waits',
         async () => (await strategy.inspect?.('one'))?.waiters.length === 1,
@@ -300,14 +302,14 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
 
   it('stay when a nested transaction undoes no lock that is still held', async () => {
     const strategy = bench.strategy({}, dataSource);
-    const lease = await strategy.acquire(wish('outer'));
+    const lease = await strategy.acquire(lockRequest('outer'));
     await lease.transaction?.run(async () => {
       const runner = dataSource.createQueryRunner();
       await runner.startTransaction();
-      await strategy.acquire(wish('kept'));
+      await strategy.acquire(lockRequest('kept'));
       await runner.commitTransaction();
       await runner.startTransaction();
-      await (await strategy.acquire(wish('released'))).release();
+      await (await strategy.acquire(lockRequest('released'))).release();
       await runner.rollbackTransaction();
       await dataSource.getRepository(Order).insert({ buyer: 'a' });
     });
@@ -320,9 +322,9 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
     const single = await bench.openDataSource({ poolSize: 1 });
     const strategy = bench.strategy({ resources: { stock: Stock } }, single);
     await strategy.connect?.();
-    const lease = await strategy.acquire(wish('stock:1'));
+    const lease = await strategy.acquire(lockRequest('stock:1'));
     await lease.transaction?.run(async () => {
-      const nested = await strategy.acquire(wish('inner'));
+      const nested = await strategy.acquire(lockRequest('inner'));
       await nested.transaction?.run(() => single.getRepository(Order).insert({ buyer: 'a' }));
       await nested.transaction?.commit();
       await nested.release();
@@ -336,31 +338,31 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   it('of a nested lock keep it until the outer transaction ended', async () => {
     const strategy = bench.strategy({ resources: { stock: Stock } }, dataSource);
     const other = bench.strategy({}, outside);
-    const lease = await strategy.acquire(wish('stock:1'));
+    const lease = await strategy.acquire(lockRequest('stock:1'));
     await lease.transaction?.run(async () => {
-      const nested = await strategy.acquire(wish('inner'));
+      const nested = await strategy.acquire(lockRequest('inner'));
       expect(nested.token).toBeDefined();
       await nested.release();
     });
-    expect(await outcome(other.acquire(wish('inner', { waitTime: 500 })))).toBe('LOCK_BUSY');
+    expect(await outcome(other.acquire(lockRequest('inner', { waitTime: 500 })))).toBe('LOCK_BUSY');
     await lease.transaction?.commit();
     await lease.release();
-    expect(await outcome(other.acquire(wish('inner', { waitTime: 0 })))).toBe('fine');
+    expect(await outcome(other.acquire(lockRequest('inner', { waitTime: 0 })))).toBe('fine');
   });
 
   it('go on in the transaction when a nested lock is busy', async () => {
     const strategy = bench.strategy({ resources: { stock: Stock } }, dataSource);
-    const holder = await bench.strategy({}, outside).acquire(wish('inner'));
-    const lease = await strategy.acquire(wish('stock:1'));
+    const holder = await bench.strategy({}, outside).acquire(lockRequest('inner'));
+    const lease = await strategy.acquire(lockRequest('stock:1'));
     await lease.transaction?.run(async () => {
       const orders = dataSource.getRepository(Order);
       await orders.insert({ buyer: 'before' });
       const [nested] = await Promise.all([
-        outcome(strategy.acquire(wish('inner', { waitTime: 500 }))),
+        outcome(strategy.acquire(lockRequest('inner', { waitTime: 500 }))),
         ...[1, 2, 3].map(() => orders.insert({ buyer: 'meanwhile' })),
       ]);
       expect(nested).toBe('LOCK_BUSY');
-      expect(await outcome(strategy.acquire(wish('stock:404')))).toBe('LOCK_TARGET_NOT_FOUND');
+      expect(await outcome(strategy.acquire(lockRequest('stock:404')))).toBe('LOCK_TARGET_NOT_FOUND');
       await orders.insert({ buyer: 'after' });
     });
     await lease.transaction?.commit();
@@ -379,9 +381,9 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
   it('of two data sources join the transaction of each', async () => {
     const second = await bench.openDataSource();
     const strategies = [bench.strategy({}, dataSource), bench.strategy({}, second)] as const;
-    const first = await strategies[0].acquire(wish('one'));
+    const first = await strategies[0].acquire(lockRequest('one'));
     await first.transaction?.run(async () => {
-      const inner = await strategies[1].acquire(wish('two'));
+      const inner = await strategies[1].acquire(lockRequest('two'));
       await inner.transaction?.run(async () => {
         await dataSource.getRepository(Order).insert({ buyer: 'first' });
         await second.getRepository(Order).insert({ buyer: 'second' });
@@ -526,7 +528,9 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
           isPostgres ? 'fine' : 'LOCK_CONFIGURATION',
         );
       });
-      expect(await outcome(bench.strategy().acquire(wish('stock:1', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      expect(await outcome(bench.strategy().acquire(lockRequest('stock:1', { waitTime: 0 })))).toBe(
+        'LOCK_BUSY',
+      );
       await lease.transaction?.commit();
       await lease.release();
     });
@@ -538,7 +542,7 @@ describeWithTwin('MariaDB', 'queries inside a lock', (bench, isPostgres) => {
         : `SELECT ${bench.timeouts}`;
       const limits = await single.query<{ a: unknown; b: unknown }[]>(settings);
       const strategy = bench.strategy({}, single);
-      const lease = await strategy.acquire(wish('settings', { waitTime: 3_000 }));
+      const lease = await strategy.acquire(lockRequest('settings', { waitTime: 3_000 }));
       await lease.transaction?.run(async () => {
         const [inside] = await single.query<{ a: unknown; b: unknown }[]>(settings);
         expect({ a: inside?.a, b: inside?.b }).toEqual({ a: limits[0]?.a, b: limits[0]?.b });

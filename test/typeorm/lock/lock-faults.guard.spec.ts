@@ -3,7 +3,7 @@ import type { Readable } from 'node:stream';
 import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'typeorm';
 import { compiledWorker } from '../../support/compiled-worker';
 import { eventually } from '../../support/eventually';
-import { describeOnDatabases, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 import { beforeTimer } from '../../support/before-timer';
@@ -67,7 +67,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('aborts the signal, fails its queries and its commit, and leaves a working pool', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const strategy = bench.strategy({ resources }, dataSource);
-      const lease = await strategy.acquire(wish('stock:1'));
+      const lease = await strategy.acquire(lockRequest('stock:1'));
       await lease.transaction?.run(() => dataSource.getRepository(Order).insert({ buyer: 'a' }));
       await endSession(await sessionOf(lease, dataSource));
       await eventually('the signal aborts', () => lease.signal.aborted);
@@ -79,7 +79,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('LOCK_LOST');
       await lease.release();
       expect(await ordersOutside()).toBe(0);
-      const next = await strategy.acquire(wish('stock:1'));
+      const next = await strategy.acquire(lockRequest('stock:1'));
       expect(await next.transaction?.run(() => dataSource.getRepository(Stock).countBy({ id: 1 }))).toBe(1);
       await next.release();
     });
@@ -89,7 +89,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const strategy = bench.strategy({}, dataSource);
       const outcomes: string[] = [];
       for (let round = 0; round < 5; round += 1) {
-        const lease = await strategy.acquire(wish('extended'));
+        const lease = await strategy.acquire(lockRequest('extended'));
         await endSession(await sessionOf(lease, dataSource));
         outcomes.push(await outcome(lease.extend(duration)));
         await lease.release();
@@ -99,7 +99,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('lets a reader of a stream extend the lock', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
-      const lease = await bench.strategy({ resources }, dataSource).acquire(wish('extended'));
+      const lease = await bench.strategy({ resources }, dataSource).acquire(lockRequest('extended'));
       await lease.transaction?.run(async () => {
         const stream = await dataSource.getRepository(Stock).createQueryBuilder().stream();
         expect(await outcome(lease.extend(60_000))).toBe('fine');
@@ -115,7 +115,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     ])('makes room for other locks $when', async ({ isStreaming }) => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const strategy = bench.strategy({ maxConnections: 1 }, dataSource);
-      const lease = await strategy.acquire(wish('lost'));
+      const lease = await strategy.acquire(lockRequest('lost'));
       const session = await sessionOf(lease, dataSource);
       await lease.transaction?.run(async () => {
         if (!isStreaming) return;
@@ -124,14 +124,14 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       });
       await endSession(session);
       await eventually('the signal aborts', () => lease.signal.aborted);
-      const next = await strategy.acquire(wish('next', { waitTime: 2_000 }));
+      const next = await strategy.acquire(lockRequest('next', { waitTime: 2_000 }));
       await next.release();
       await lease.release();
     });
 
     it('rejects the running query', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
-      const lease = await bench.strategy({}, dataSource).acquire(wish('busy'));
+      const lease = await bench.strategy({}, dataSource).acquire(lockRequest('busy'));
       const session = await sessionOf(lease, dataSource);
       const sleep = isPostgres ? 'SELECT pg_sleep(30)' : 'SELECT SLEEP(30)';
       const query = lease.transaction?.run(() => dataSource.query(sleep));
@@ -145,7 +145,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('rejects the reader of a stream', async () => {
       const dataSource = await bench.openDataSource();
-      const lease = await bench.strategy({}, dataSource).acquire(wish('read'));
+      const lease = await bench.strategy({}, dataSource).acquire(lockRequest('read'));
       const session = await sessionOf(lease, dataSource);
       const series = bench.series(300);
       const reading = lease.transaction?.run(async () => {
@@ -164,8 +164,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('lets a waiter go on waiting on another connection', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
-      const holder = await bench.strategy().acquire(wish('waited'));
-      const waiting = outcome(bench.strategy({}, dataSource).acquire(wish('waited')));
+      const holder = await bench.strategy().acquire(lockRequest('waited'));
+      const waiting = outcome(bench.strategy({}, dataSource).acquire(lockRequest('waited')));
       const sessions = isPostgres
         ? "SELECT pid AS id FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE datname = current_database() AND locktype = 'advisory' AND NOT granted"
         : "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO LIKE 'SELECT%held_until%FOR UPDATE%' AND INFO NOT REGEXP 'SKIP|NOWAIT'";
@@ -194,7 +194,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     });
     const [holder] = await arena.processContenders(1);
     const grant = await holder.acquire('killed', { ttl: 600_000 });
-    const waiting = bench.strategy().acquire(wish('killed', { waitTime: 30_000 }));
+    const waiting = bench.strategy().acquire(lockRequest('killed', { waitTime: 30_000 }));
     await eventually('the next one waits', async () => (await waitingSessions()) > 0);
     await holder.kill();
     const lease = await beforeTimer(5_000, waiting);
@@ -207,9 +207,9 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('is renewed while the holder does other work for three times its ttl', async () => {
       const ttl = 1_000;
       const strategy = bench.strategy({ resources });
-      const lease = await strategy.acquire(wish('stock:1', { ttl }));
+      const lease = await strategy.acquire(lockRequest('stock:1', { ttl }));
       const other = bench.strategy({ resources }, await bench.openDataSource());
-      expect(await outcome(other.acquire(wish('stock:1', { waitTime: 3 * ttl })))).toBe('LOCK_BUSY');
+      expect(await outcome(other.acquire(lockRequest('stock:1', { waitTime: 3 * ttl })))).toBe('LOCK_BUSY');
       expect(lease.signal.aborted).toBe(false);
       expect(lease.remaining).toBeGreaterThan(0);
       await lease.transaction?.run(() => bench.dataSource.getRepository(Order).insert({ buyer: 'a' }));
@@ -219,7 +219,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     });
 
     it('is known to be lost at once after the event loop was blocked for its ttl', async () => {
-      const lease = await bench.strategy().acquire(wish('blocked', { ttl: 1_500 }));
+      const lease = await bench.strategy().acquire(lockRequest('blocked', { ttl: 1_500 }));
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_600);
       expect(lease.isLost).toBe(true);
       expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key: 'blocked' });
@@ -231,8 +231,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     ])('is never called unavailable after a blocked event loop ($state)', async ({ state, expected }) => {
       const dataSource = await bench.openDataSource();
       const strategy = bench.strategy({}, dataSource);
-      await acquireAndRelease(strategy, wish('other')); // opens the connection
-      if (state === 'held') await bench.strategy().acquire(wish('late'));
+      await acquireAndRelease(strategy, lockRequest('other')); // opens the connection
+      if (state === 'held') await bench.strategy().acquire(lockRequest('late'));
       jest.spyOn(dataSource.logger, 'logQuery').mockImplementationOnce(() => {
         // The query is sent first.
         process.nextTick(() => {
@@ -240,15 +240,15 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
           while (performance.now() < until);
         });
       });
-      expect(await outcome(strategy.acquire(wish('late', { waitTime: 0 })))).toBe(expected);
+      expect(await outcome(strategy.acquire(lockRequest('late', { waitTime: 0 })))).toBe(expected);
     });
 
     it('ends when a query fails on PostgreSQL, and aborts the signal', async () => {
       const dataSource = await bench.openDataSource();
-      const lease = await bench.strategy({}, dataSource).acquire(wish('failed', { ttl: 1_000 }));
+      const lease = await bench.strategy({}, dataSource).acquire(lockRequest('failed', { ttl: 1_000 }));
       await lease.transaction?.run(() => outcome(dataSource.query('SELECT * FROM no_such_table')));
       expect(lease.signal.aborted).toBe(isPostgres);
-      const next = await outcome(bench.strategy().acquire(wish('failed', { waitTime: 500 })));
+      const next = await outcome(bench.strategy().acquire(lockRequest('failed', { waitTime: 500 })));
       expect(next).toBe(isPostgres ? 'fine' : 'LOCK_BUSY');
       const committed = await outcome(lease.transaction?.commit() ?? Promise.resolve());
       expect(committed).toBe(isPostgres ? 'LOCK_LOST' : 'fine');
@@ -260,10 +260,10 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       if (!isPostgres) notRun('Applies to PostgreSQL only.');
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const strategy = bench.strategy({ maxConnections: 1 }, dataSource);
-      const lease = await strategy.acquire(wish('failed'));
+      const lease = await strategy.acquire(lockRequest('failed'));
       const session = await sessionOf(lease, dataSource);
       await lease.transaction?.run(() => outcome(dataSource.query('SELECT * FROM no_such_table')));
-      const next = await strategy.acquire(wish('next', { waitTime: 2_000 }));
+      const next = await strategy.acquire(lockRequest('next', { waitTime: 2_000 }));
       expect(await sessionOf(next, dataSource)).toBe(session);
       expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('LOCK_LOST');
       await lease.release();
@@ -274,7 +274,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('ends when an un-awaited query fails during the commit', async () => {
       const dataSource = await bench.openDataSource();
-      const lease = await bench.strategy({}, dataSource).acquire(wish('left-behind'));
+      const lease = await bench.strategy({}, dataSource).acquire(lockRequest('left-behind'));
       const other = bench.dataSource.createQueryRunner();
       await other.query('BEGIN');
       // The heavier of the two, so that MariaDB rolls the lease's transaction back, and not this one.
@@ -305,20 +305,24 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('goes on when a query fails in a nested transaction', async () => {
       const dataSource = await bench.openDataSource();
-      const lease = await bench.strategy({}, dataSource).acquire(wish('nested-failed', { ttl: 3_000 }));
+      const lease = await bench
+        .strategy({}, dataSource)
+        .acquire(lockRequest('nested-failed', { ttl: 3_000 }));
       const nested = lease.transaction?.run(() =>
         dataSource.transaction((manager) => manager.query('SELECT * FROM no_such_table')),
       );
       await expect(nested).rejects.toThrow('no_such_table');
       const other = bench.strategy();
-      expect(await outcome(other.acquire(wish('nested-failed', { waitTime: 4_000 })))).toBe('LOCK_BUSY');
+      expect(await outcome(other.acquire(lockRequest('nested-failed', { waitTime: 4_000 })))).toBe(
+        'LOCK_BUSY',
+      );
       expect(lease.signal.aborted).toBe(false);
       await lease.transaction?.commit();
       await lease.release();
     });
 
     it('can be extended', async () => {
-      const lease = await bench.strategy().acquire(wish('longer', { ttl: 2_000 }));
+      const lease = await bench.strategy().acquire(lockRequest('longer', { ttl: 2_000 }));
       await lease.extend(60_000);
       expect(lease.remaining).toBeGreaterThan(50_000);
       await lease.extend(1_000);
@@ -334,12 +338,16 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       bench.needsOwnServer();
       const dataSource = await bench.openDataSource({ poolSize: 4 });
       const strategy = bench.strategy({}, dataSource);
-      const lease = await strategy.acquire(wish('frozen', { ttl: 1_000 }));
+      const lease = await strategy.acquire(lockRequest('frozen', { ttl: 1_000 }));
       bench.server.pause();
       try {
         const fail = async () => {
-          expect(await outcome(strategy.acquire(wish('other', { waitTime: 300 })))).toBe('LOCK_UNAVAILABLE');
-          expect(await outcome(strategy.acquire(wish('other', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
+          expect(await outcome(strategy.acquire(lockRequest('other', { waitTime: 300 })))).toBe(
+            'LOCK_UNAVAILABLE',
+          );
+          expect(await outcome(strategy.acquire(lockRequest('other', { waitTime: 0 })))).toBe(
+            'LOCK_UNAVAILABLE',
+          );
           await eventually('the signal aborts', () => lease.signal.aborted);
         };
         await beforeTimer(5_000, fail());
@@ -348,7 +356,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       } finally {
         bench.server.resume();
       }
-      const next = await strategy.acquire(wish('frozen'));
+      const next = await strategy.acquire(lockRequest('frozen'));
       await next.release();
       expect(await dataSource.query('SELECT 1 AS one')).toHaveLength(1);
     });
@@ -359,16 +367,16 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       bench.needsOwnServer();
       const dataSource = await bench.openDataSource({ poolSize: 4 });
       const strategy = bench.strategy({}, dataSource);
-      const lease = await strategy.acquire(wish('dies'));
-      const waiting = [1, 2, 3].map(() => outcome(strategy.acquire(wish('dies'))));
+      const lease = await strategy.acquire(lockRequest('dies'));
+      const waiting = [1, 2, 3].map(() => outcome(strategy.acquire(lockRequest('dies'))));
       await eventually('they wait', async () => (await strategy.inspect?.('dies'))?.waiters.length === 3);
       await bench.server.kill();
       await eventually('the signal aborts', () => lease.signal.aborted);
       expect(await Promise.all(waiting)).toEqual(Array(3).fill('LOCK_UNAVAILABLE'));
-      expect(await outcome(strategy.acquire(wish('dies')))).toBe('LOCK_UNAVAILABLE');
+      expect(await outcome(strategy.acquire(lockRequest('dies')))).toBe('LOCK_UNAVAILABLE');
       await lease.release();
       await bench.server.restart();
-      const next = await strategy.acquire(wish('dies'));
+      const next = await strategy.acquire(lockRequest('dies'));
       await next.release();
     });
 
@@ -376,24 +384,24 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       bench.needsOwnServer();
       if (isPostgres) await bench.dataSource.query('CHECKPOINT');
       const strategy = bench.strategy({}, await bench.openDataSource({ poolSize: 4 }));
-      const dead = await strategy.acquire(wish('forgotten'));
+      const dead = await strategy.acquire(lockRequest('forgotten'));
       await bench.server.kill();
       await eventually('the signal aborts', () => dead.signal.aborted);
       await dead.release();
       await bench.server.restart();
-      const next = await strategy.acquire(wish('forgotten'));
+      const next = await strategy.acquire(lockRequest('forgotten'));
       expect(next.token).toBeGreaterThan(Number(dead.token));
       await next.release();
     });
   });
 
   it('lets the system check the connection of a call that waits for ever', async () => {
-    const lease = await bench.strategy().acquire(wish('silent'));
+    const lease = await bench.strategy().acquire(lockRequest('silent'));
     const other = bench.strategy({}, await bench.openDataSource());
     needsLinux('the test reads /proc');
     bench.needsOwnServer();
     const before = checkedConnections(bench.server.port);
-    const waiting = other.acquire(wish('silent', { waitTime: Infinity }));
+    const waiting = other.acquire(lockRequest('silent', { waitTime: Infinity }));
     await eventually(
       'its connection is checked',
       () => checkedConnections(bench.server.port) > before,
@@ -411,10 +419,10 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       for (let round = 0; round < 3; round += 1) {
         const runner = dataSource.createQueryRunner();
         await runner.connect();
-        const late = strategy.acquire(wish('late', { waitTime: 50 }));
+        const late = strategy.acquire(lockRequest('late', { waitTime: 50 }));
         await expect(late).rejects.toMatchObject({ code: 'LOCK_UNAVAILABLE', key: 'late' });
         await runner.release();
-        const lease = await strategy.acquire(wish('late'));
+        const lease = await strategy.acquire(lockRequest('late'));
         await lease.release();
       }
     });
@@ -425,7 +433,9 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       await strategy.connect?.();
       const runner = dataSource.createQueryRunner();
       await runner.connect();
-      const calls = ['a', 'b', 'c'].map((key) => outcome(strategy.acquire(wish(key, { waitTime: 0 }))));
+      const calls = ['a', 'b', 'c'].map((key) =>
+        outcome(strategy.acquire(lockRequest(key, { waitTime: 0 }))),
+      );
       expect(await Promise.all(calls)).toEqual(Array(3).fill('LOCK_UNAVAILABLE'));
       await runner.release();
     });
@@ -433,12 +443,12 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('fails a call as unavailable when other locks use all connections for locks', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 10 });
       const strategy = bench.strategy({ maxConnections: 2 }, dataSource);
-      const leases = [await strategy.acquire(wish('a')), await strategy.acquire(wish('b'))];
-      await expect(strategy.acquire(wish('c', { waitTime: 100 }))).rejects.toMatchObject({
+      const leases = [await strategy.acquire(lockRequest('a')), await strategy.acquire(lockRequest('b'))];
+      await expect(strategy.acquire(lockRequest('c', { waitTime: 100 }))).rejects.toMatchObject({
         code: 'LOCK_UNAVAILABLE',
         message: expect.stringContaining('maxConnections') as string,
       });
-      const third = strategy.acquire(wish('c'));
+      const third = strategy.acquire(lockRequest('c'));
       await leases[0]?.release();
       await (await third).release();
       await leases[1]?.release();
@@ -449,9 +459,9 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const strategy = bench.strategy();
     const outcomes: string[] = [];
     for (let round = 0; round < 10; round += 1) {
-      const lease = await strategy.acquire(wish('forced'));
+      const lease = await strategy.acquire(lockRequest('forced'));
       await strategy.forceRelease?.('forced');
-      outcomes.push(await outcome(acquireAndRelease(strategy, wish('forced', { waitTime: 0 }))));
+      outcomes.push(await outcome(acquireAndRelease(strategy, lockRequest('forced', { waitTime: 0 }))));
       await lease.release();
     }
     expect(outcomes).toEqual(Array(10).fill('fine'));
@@ -465,10 +475,10 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('during the wait in the database leaves holder and pool alone', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });
       const strategy = bench.strategy({}, dataSource);
-      const holder = await bench.strategy().acquire(wish('aborted'));
+      const holder = await bench.strategy().acquire(lockRequest('aborted'));
       for (let round = 0; round < 3; round += 1) {
         const abort = new AbortController();
-        const waiting = strategy.acquire(wish('aborted', { signal: abort.signal }));
+        const waiting = strategy.acquire(lockRequest('aborted', { signal: abort.signal }));
         await eventually('it waits', async () => {
           const seen = await bench.strategy().inspect?.('aborted');
           return (seen?.waiters.length ?? 0) > 0;
@@ -477,16 +487,16 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
         await expect(waiting).rejects.toBe(reason);
       }
       await holder.release();
-      const next = await strategy.acquire(wish('aborted', { waitTime: 20_000 }));
+      const next = await strategy.acquire(lockRequest('aborted', { waitTime: 20_000 }));
       await next.release();
     });
 
     it('during the wait in the database leaves no waiting session behind', async () => {
-      const holder = await bench.strategy().acquire(wish('aborted'));
+      const holder = await bench.strategy().acquire(lockRequest('aborted'));
       const strategy = bench.strategy({}, await bench.openDataSource({ poolSize: 2 }));
       for (let call = 0; call < 10; call += 1) {
         const abort = new AbortController();
-        const waiting = strategy.acquire(wish('aborted', { waitTime: 60_000, signal: abort.signal }));
+        const waiting = strategy.acquire(lockRequest('aborted', { waitTime: 60_000, signal: abort.signal }));
         await eventually('it waits in the database', async () => (await waitingSessions()) > 0);
         abort.abort(new Error('gone'));
         expect(await outcome(waiting)).toBe('gone');
@@ -499,14 +509,16 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const strategy = bench.strategy({}, await bench.openDataSource({ poolSize: 4 }));
       const outcomes: string[] = [];
       for (let round = 0; round < 10; round += 1) {
-        const holder = await bench.strategy().acquire(wish('aborted'));
+        const holder = await bench.strategy().acquire(lockRequest('aborted'));
         const abort = new AbortController();
-        const waiting = outcome(strategy.acquire(wish('aborted', { signal: abort.signal })));
+        const waiting = outcome(strategy.acquire(lockRequest('aborted', { signal: abort.signal })));
         await eventually('it waits in the database', async () => (await waitingSessions()) > 0);
         abort.abort(reason);
         expect(await waiting).toBe(reason.message);
         await holder.release();
-        outcomes.push(await outcome(acquireAndRelease(bench.strategy(), wish('aborted', { waitTime: 0 }))));
+        outcomes.push(
+          await outcome(acquireAndRelease(bench.strategy(), lockRequest('aborted', { waitTime: 0 }))),
+        );
       }
       expect(outcomes).toEqual(Array(10).fill('fine'));
     });
@@ -516,23 +528,25 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const outcomes: string[] = [];
       for (let round = 0; round < 60; round += 1) {
         const abort = new AbortController();
-        const taking = outcome(acquireAndRelease(strategy, wish('granted', { signal: abort.signal })));
+        const taking = outcome(acquireAndRelease(strategy, lockRequest('granted', { signal: abort.signal })));
         await new Promise((resolve) => setTimeout(resolve, Math.random() * 6));
         abort.abort(reason);
         await taking;
-        outcomes.push(await outcome(acquireAndRelease(bench.strategy(), wish('granted', { waitTime: 0 }))));
+        outcomes.push(
+          await outcome(acquireAndRelease(bench.strategy(), lockRequest('granted', { waitTime: 0 }))),
+        );
       }
       expect(outcomes).toEqual(Array(60).fill('fine'));
     });
 
     it('of a nested wait leaves the outer transaction intact', async () => {
       const strategy = bench.strategy({ resources });
-      const holder = await bench.strategy({}, await bench.openDataSource()).acquire(wish('nested'));
-      const lease = await strategy.acquire(wish('stock:1'));
+      const holder = await bench.strategy({}, await bench.openDataSource()).acquire(lockRequest('nested'));
+      const lease = await strategy.acquire(lockRequest('stock:1'));
       await lease.transaction?.run(async () => {
         const abort = new AbortController();
         setTimeout(() => abort.abort(reason), 50);
-        const waiting = strategy.acquire(wish('nested', { waitTime: 500, signal: abort.signal }));
+        const waiting = strategy.acquire(lockRequest('nested', { waitTime: 500, signal: abort.signal }));
         await expect(waiting).rejects.toBe(reason);
         await bench.dataSource.getRepository(Order).insert({ buyer: 'a' });
       });
@@ -544,11 +558,11 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
 
     it('of a nested wait lets the outer transaction be rolled back at once', async () => {
       const strategy = bench.strategy({ resources });
-      const holder = await bench.strategy({}, await bench.openDataSource()).acquire(wish('nested'));
-      const lease = await strategy.acquire(wish('stock:1'));
+      const holder = await bench.strategy({}, await bench.openDataSource()).acquire(lockRequest('nested'));
+      const lease = await strategy.acquire(lockRequest('stock:1'));
       await lease.transaction?.run(async () => {
         const abort = new AbortController();
-        const waiting = strategy.acquire(wish('nested', { waitTime: 600_000, signal: abort.signal }));
+        const waiting = strategy.acquire(lockRequest('nested', { waitTime: 600_000, signal: abort.signal }));
         setTimeout(() => abort.abort(reason), 50);
         await expect(waiting).rejects.toBe(reason);
       });
@@ -561,10 +575,10 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('of two calls with nested locks lets one of them go on', async () => {
       const cross = async (first: string, second: string, both: () => Promise<void>): Promise<string> => {
         const strategy = bench.strategy({}, await bench.openDataSource());
-        const lease = await strategy.acquire(wish(first));
+        const lease = await strategy.acquire(lockRequest(first));
         const ended = await lease.transaction?.run(async () => {
           await both();
-          return outcome(strategy.acquire(wish(second, { waitTime: 20_000 })));
+          return outcome(strategy.acquire(lockRequest(second, { waitTime: 20_000 })));
         });
         await lease.release();
         return ended ?? 'no transaction';
@@ -584,7 +598,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const byHand = bench.dataSource.createQueryRunner();
       await byHand.query('BEGIN');
       await byHand.query('SELECT * FROM stock WHERE id = 2 FOR UPDATE');
-      const ours = strategy.acquire(wish('stock:2', { waitTime: 20_000 }));
+      const ours = strategy.acquire(lockRequest('stock:2', { waitTime: 20_000 }));
       await eventually('we wait for the row', async () => {
         const waiting = isPostgres
           ? "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE '%FOR NO KEY UPDATE%'"
@@ -604,7 +618,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     it('in the method on MariaDB rejects all later writes', async () => {
       if (isPostgres) notRun('Applies to MariaDB only.');
       const dataSource = await bench.openDataSource();
-      const lease = await bench.strategy({ resources }, dataSource).acquire(wish('stock:1'));
+      const lease = await bench.strategy({ resources }, dataSource).acquire(lockRequest('stock:1'));
       const byHand = bench.dataSource.createQueryRunner();
       await byHand.query('START TRANSACTION');
       // More to undo than the lock's transaction, so that this one is not the victim.
@@ -631,19 +645,19 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     const strategy = bench.strategy({ maxConnections: 1, resources: { none: NoTable } }, dataSource);
     // Only statements that have worked before share the message of a commit.
     await dataSource.query('CREATE TABLE no_table AS SELECT 1 AS id');
-    const known = await strategy.acquire(wish('none:1'));
+    const known = await strategy.acquire(lockRequest('none:1'));
     await known.transaction?.commit();
     await known.release();
     await dataSource.query('DROP TABLE no_table');
-    const lease = await strategy.acquire(wish('done'));
+    const lease = await strategy.acquire(lockRequest('done'));
     await lease.transaction?.run(() => dataSource.getRepository(Order).insert({ buyer: 'a' }));
-    const next = outcome(strategy.acquire(wish('none:1')));
+    const next = outcome(strategy.acquire(lockRequest('none:1')));
     await new Promise((resolve) => setImmediate(resolve));
     expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('fine');
     await lease.release();
     expect(await next).toBe('LOCK_CONFIGURATION');
     expect(await ordersOutside()).toBe(1);
-    await acquireAndRelease(strategy, wish('done'));
+    await acquireAndRelease(strategy, lockRequest('done'));
   });
 
   /** Locks the lock table, as soon as no transaction uses it. */
@@ -692,11 +706,11 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
     dataSource.subscribers.push({
       beforeTransactionCommit: async ({ manager }) => {
         await manager.save(manager.create(Order, { buyer: 'outbox' }));
-        held.push(await outcome(bench.strategy().acquire(wish('outbox', { waitTime: 0 }))));
+        held.push(await outcome(bench.strategy().acquire(lockRequest('outbox', { waitTime: 0 }))));
         held.push(`${await ordersOutside()} orders`);
       },
     });
-    const lease = await bench.strategy({}, dataSource).acquire(wish('outbox'));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('outbox'));
     await lease.transaction?.run(() => dataSource.getRepository(Order).insert({ buyer: 'a' }));
     expect(await outcome(lease.transaction?.commit() ?? Promise.resolve())).toBe('fine');
     await lease.release();
@@ -715,8 +729,8 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       const dataSource = await bench.openDataSource();
       const strategy = bench.strategy({ maxConnections: 1 }, dataSource);
       const heard: string[] = [];
-      const lease = await strategy.acquire(wish('first'));
-      const waiting = hasWaiter ? strategy.acquire(wish('next')) : undefined;
+      const lease = await strategy.acquire(lockRequest('first'));
+      const waiting = hasWaiter ? strategy.acquire(lockRequest('next')) : undefined;
       dataSource.subscribers.push({
         [event]: async ({ manager }: TransactionCommitEvent) => {
           dataSource.subscribers.length = 0;
@@ -750,7 +764,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
       afterTransactionCommit: () => void heard.push('after the commit'),
       afterTransactionRollback: () => void heard.push('after the rollback'),
     });
-    const lease = await bench.strategy({}, dataSource).acquire(wish('deferred'));
+    const lease = await bench.strategy({}, dataSource).acquire(lockRequest('deferred'));
     await lease.transaction?.run(() => dataSource.query('INSERT INTO deferred VALUES (404)'));
     await expect(lease.transaction?.commit()).rejects.toMatchObject({ code: '23503' });
     await lease.release();

@@ -2,7 +2,7 @@ import { createServer, type Server } from 'node:net';
 import type { AddressInfo } from 'node:net';
 import { DataSource } from 'typeorm';
 import { contextOf } from '../../support/typeorm/lock-data-source';
-import { outcome, wish } from '../../support/typeorm/lock-bench';
+import { outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 import {
   typeormLock,
@@ -24,7 +24,7 @@ describe('typeormLock on a data source that can’t lock', () => {
       ) as string,
     };
     await expect(strategy.connect?.()).rejects.toMatchObject(refusal);
-    await expect(strategy.acquire(wish('a'))).rejects.toMatchObject(refusal);
+    await expect(strategy.acquire(lockRequest('a'))).rejects.toMatchObject(refusal);
     const request = { fences: [], signal: new AbortController().signal };
     const running = typeormTransactions()(contextOf(dataSource)).run(request, () => Promise.resolve());
     await expect(running).rejects.toThrow(/"sqljs".*keep the lock, remove transaction: true/);
@@ -146,7 +146,7 @@ describe('typeormLock without a database', () => {
     async (type) => {
       const strategy = typeormLock()(contextOf(new DataSource({ type })));
       await strategy.connect?.();
-      expect(await outcome(strategy.acquire(wish('a')))).toBe('LOCK_UNAVAILABLE');
+      expect(await outcome(strategy.acquire(lockRequest('a')))).toBe('LOCK_UNAVAILABLE');
       expect(await outcome(strategy.inspect?.('a') ?? Promise.resolve())).toBe('LOCK_UNAVAILABLE');
       await strategy.close?.();
     },
@@ -171,8 +171,8 @@ describe('typeormLock without a database', () => {
       dataSource.initialize().catch(() => undefined);
       Object.assign(dataSource, { isInitialized: true });
       const strategy = typeormLock({ connectTimeout: 100 })(contextOf(dataSource));
-      expect(await outcome(strategy.acquire(wish('a', { waitTime: 200 })))).toBe('LOCK_UNAVAILABLE');
-      expect(await outcome(strategy.acquire(wish('a', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
+      expect(await outcome(strategy.acquire(lockRequest('a', { waitTime: 200 })))).toBe('LOCK_UNAVAILABLE');
+      expect(await outcome(strategy.acquire(lockRequest('a', { waitTime: 0 })))).toBe('LOCK_UNAVAILABLE');
       await strategy.close?.();
       for (const socket of sockets) socket.destroy();
     },

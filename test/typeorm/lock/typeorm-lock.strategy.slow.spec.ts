@@ -1,6 +1,6 @@
 import { type DataSource, EntitySchema } from 'typeorm';
 import { eventually } from '../../support/eventually';
-import { describeOnDatabases, type LockBench, outcome, wish } from '../../support/typeorm/lock-bench';
+import { describeOnDatabases, type LockBench, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { Stock } from '../../support/typeorm/stock.entity';
 import type { StrategyLease } from '../../../libs/lock/src/contracts/lock-strategy';
@@ -49,9 +49,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
   describe('a lock of the lock table', () => {
     it('excludes others until the release, and gives each holder a higher token', async () => {
       const strategy = bench.strategy();
-      const first = await strategy.acquire(wish('report'));
-      expect(await outcome(strategy.acquire(wish('report', { waitTime: 0 })))).toBe('LOCK_BUSY');
-      const next = strategy.acquire(wish('report'));
+      const first = await strategy.acquire(lockRequest('report'));
+      expect(await outcome(strategy.acquire(lockRequest('report', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      const next = strategy.acquire(lockRequest('report'));
       await first.release();
       const second = await next;
       expect(second.token).toBeGreaterThan(first.token ?? Infinity);
@@ -61,19 +61,19 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('excludes calls of other processes', async () => {
       const here = bench.strategy();
       const there = bench.strategy({}, await bench.openDataSource());
-      const lease = await here.acquire(wish('shared'));
-      expect(await outcome(there.acquire(wish('shared', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      const lease = await here.acquire(lockRequest('shared'));
+      expect(await outcome(there.acquire(lockRequest('shared', { waitTime: 0 })))).toBe('LOCK_BUSY');
       await lease.release();
-      expect(await outcome(releaseOf(there.acquire(wish('shared', { waitTime: 0 }))))).toBe('fine');
+      expect(await outcome(releaseOf(there.acquire(lockRequest('shared', { waitTime: 0 }))))).toBe('fine');
     });
 
     it('grants in the order of arrival when the third of five waiters gives up', async () => {
       const strategy = bench.strategy();
-      const holder = await strategy.acquire(wish('line'));
+      const holder = await strategy.acquire(lockRequest('line'));
       const granted: number[] = [];
       const waiters = [1, 2, 3, 4, 5].map((place) =>
         strategy
-          .acquire(wish('line', place === 3 ? { waitTime: 500 } : {}))
+          .acquire(lockRequest('line', place === 3 ? { waitTime: 500 } : {}))
           .then(async (lease) => {
             granted.push(place);
             await lease.release();
@@ -90,7 +90,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const strategy = bench.strategy();
       const tokens: (number | undefined)[] = [];
       for (let holder = 0; holder < 4; holder += 1) {
-        const lease = await strategy.acquire(wish('tokens'));
+        const lease = await strategy.acquire(lockRequest('tokens'));
         tokens.push(lease.token);
         if (holder === 1) await lease.transaction?.commit();
         await lease.release();
@@ -105,9 +105,11 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     if (!isPostgres) notRun('Applies to PostgreSQL only.'); // MariaDB replaces its limit for the one statement that waits.
     const dataSource = await bench.openDataSource({ more: { extra: { statement_timeout: 700 } } });
     const strategy = bench.strategy({}, dataSource);
-    const holder = await bench.strategy().acquire(wish('patient'));
-    const waiting = strategy.acquire(wish('patient'));
-    expect(await outcome(bench.strategy().acquire(wish('patient', { waitTime: 1_500 })))).toBe('LOCK_BUSY');
+    const holder = await bench.strategy().acquire(lockRequest('patient'));
+    const waiting = strategy.acquire(lockRequest('patient'));
+    expect(await outcome(bench.strategy().acquire(lockRequest('patient', { waitTime: 1_500 })))).toBe(
+      'LOCK_BUSY',
+    );
     await holder.release();
     const lease = await waiting;
     expect(await lease.transaction?.run(() => dataSource.query(sql))).toEqual([{ longest: '700ms' }]);
@@ -118,16 +120,16 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('keeps exclusion and rising tokens', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const [before, after] = [bench.strategy(), bench.strategy({}, dataSource)];
-      const first = await before.acquire(wish('set-back'));
+      const first = await before.acquire(lockRequest('set-back'));
       await first.transaction?.commit();
       await first.release();
       for (const statement of CLOCK_SET_BACK[isPostgres ? 'PostgreSQL' : 'MariaDB'] ?? [])
         await dataSource.query(statement);
-      const second = await after.acquire(wish('set-back'));
-      expect(await outcome(before.acquire(wish('set-back', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      const second = await after.acquire(lockRequest('set-back'));
+      expect(await outcome(before.acquire(lockRequest('set-back', { waitTime: 0 })))).toBe('LOCK_BUSY');
       await second.transaction?.commit();
       await second.release();
-      const third = await after.acquire(wish('set-back'));
+      const third = await after.acquire(lockRequest('set-back'));
       await third.release();
       expect(second.token).toBeGreaterThan(first.token ?? Infinity);
       // By the real clock it were as many microseconds as have passed.
@@ -139,7 +141,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
   describe('the row of an entity', () => {
     it('is locked by its primary key, and what the method writes is committed', async () => {
       const stocks = bench.dataSource.getRepository(Stock);
-      const lease = await bench.strategy({ resources }).acquire(wish('stock:1'));
+      const lease = await bench.strategy({ resources }).acquire(lockRequest('stock:1'));
       await lease.transaction?.run(async () => {
         const stock = await stocks.findOneByOrFail({ id: 1 });
         stock.quantity -= 1;
@@ -152,7 +154,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     });
 
     it('is locked against plain statements', async () => {
-      const lease = await bench.strategy({ resources }).acquire(wish('stock:1'));
+      const lease = await bench.strategy({ resources }).acquire(lockRequest('stock:1'));
       const runner = bench.dataSource.createQueryRunner();
       const nowait = 'FOR UPDATE NOWAIT';
       await runner.query('BEGIN');
@@ -169,16 +171,18 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const dataSource = await bench.openDataSource({ more: { entities: [Place], synchronize: true } });
       await dataSource.getRepository(Place).insert([{ code: 'a:b%c' }, { code: 'd' }]);
       const strategy = bench.strategy({ resources: { place: Place } }, dataSource);
-      const lease = await strategy.acquire(wish('place:a%3Ab%25c'));
+      const lease = await strategy.acquire(lockRequest('place:a%3Ab%25c'));
       expect(await lease.transaction?.run(() => dataSource.getRepository(Place).count())).toBe(2);
-      expect(await outcome(releaseOf(strategy.acquire(wish('place:d', { waitTime: 0 }))))).toBe('fine');
+      expect(await outcome(releaseOf(strategy.acquire(lockRequest('place:d', { waitTime: 0 }))))).toBe(
+        'fine',
+      );
       await lease.release();
     });
 
     it('is one lock, however the number is written', async () => {
       const strategy = bench.strategy({ resources });
-      const lease = await strategy.acquire(wish('stock:1'));
-      expect(await outcome(strategy.acquire(wish('stock:001', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      const lease = await strategy.acquire(lockRequest('stock:1'));
+      expect(await outcome(strategy.acquire(lockRequest('stock:001', { waitTime: 0 })))).toBe('LOCK_BUSY');
       await lease.release();
     });
 
@@ -187,13 +191,13 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       ...['stock:', 'stock', 'stock:1:2'].map((key) => [key, 'LOCK_KEY']),
     ])('refuses %s before the database sees it', async (key, code) => {
       const strategy = bench.strategy({ resources });
-      await expect(strategy.acquire(wish(key))).rejects.toMatchObject({ code, key });
+      await expect(strategy.acquire(lockRequest(key))).rejects.toMatchObject({ code, key });
     });
 
     it('throws when there is no such row, and keeps no connection', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const strategy = bench.strategy({ resources }, dataSource);
-      await expect(strategy.acquire(wish('stock:404'))).rejects.toMatchObject({
+      await expect(strategy.acquire(lockRequest('stock:404'))).rejects.toMatchObject({
         code: 'LOCK_TARGET_NOT_FOUND',
         key: 'stock:404',
       });
@@ -202,9 +206,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
 
     it('has rising tokens', async () => {
       const strategy = bench.strategy({ resources });
-      const first = await strategy.acquire(wish('stock:1'));
+      const first = await strategy.acquire(lockRequest('stock:1'));
       await first.release();
-      const second = await strategy.acquire(wish('stock:1'));
+      const second = await strategy.acquire(lockRequest('stock:1'));
       await second.release();
       expect(second.token).toBeGreaterThan(first.token ?? Infinity);
     });
@@ -212,7 +216,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('shows after the wait what the last holder committed', async () => {
       const strategy = bench.strategy({ resources });
       const buy = async (): Promise<void> => {
-        const lease = await strategy.acquire(wish('stock:1'));
+        const lease = await strategy.acquire(lockRequest('stock:1'));
         await lease.transaction?.run(() => takeOne(bench));
         await lease.transaction?.commit();
         await lease.release();
@@ -224,8 +228,8 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('is found after its holder deleted and inserted it again', async () => {
       const stocks = bench.dataSource.getRepository(Stock);
       const strategy = bench.strategy({ resources });
-      const holder = await strategy.acquire(wish('stock:1'));
-      const next = strategy.acquire(wish('stock:1'));
+      const holder = await strategy.acquire(lockRequest('stock:1'));
+      const next = strategy.acquire(lockRequest('stock:1'));
       await holder.transaction?.run(async () => {
         await stocks.delete({ id: 1 });
         await stocks.insert({ id: 1, sku: 'chair', quantity: 3 });
@@ -239,7 +243,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
 
     it('lets others insert rows that refer to it, on PostgreSQL', async () => {
       if (!isPostgres) notRun('Applies to PostgreSQL only.');
-      const lease = await bench.strategy({ resources }).acquire(wish('stock:1'));
+      const lease = await bench.strategy({ resources }).acquire(lockRequest('stock:1'));
       const runner = bench.dataSource.createQueryRunner();
       await runner.query('BEGIN');
       await runner.query(
@@ -256,9 +260,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const dataSource = await bench.openDataSource({ poolSize: 1 });
       const strategy = bench.strategy({}, dataSource);
       const takenAt = performance.now();
-      const lease = await strategy.acquire(wish('job', { holdAtLeast: 600 }));
+      const lease = await strategy.acquire(lockRequest('job', { holdAtLeast: 600 }));
       await lease.release();
-      const next = strategy.acquire(wish('job'));
+      const next = strategy.acquire(lockRequest('job'));
       // The pool has one connection, so this would hang if a waiter used it.
       for (let look = 0; look < 5; look += 1) await dataSource.query('SELECT 1');
       const second = await next;
@@ -277,9 +281,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const name = `wrong-clock-${who}-${hours}`;
       if (who === 'holder') setClock(hours);
       const takenAt = performance.now();
-      await (await holder.acquire(wish(name, { holdAtLeast: 600 }))).release();
+      await (await holder.acquire(lockRequest(name, { holdAtLeast: 600 }))).release();
       setClock(who === 'next' ? hours : 0);
-      const lease = await next.acquire(wish(name));
+      const lease = await next.acquire(lockRequest(name));
       expect(performance.now() - takenAt).toBeGreaterThanOrEqual(595);
       await lease.release();
     });
@@ -287,21 +291,21 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('outlasts a holder that dies, or rolls back', async () => {
       const dataSource = await bench.openDataSource();
       const strategy = bench.strategy({}, dataSource);
-      const lease = await strategy.acquire(wish('dead', { holdAtLeast: 60_000 }));
+      const lease = await strategy.acquire(lockRequest('dead', { holdAtLeast: 60_000 }));
       await dataSource.destroy();
       await outcome(lease.release());
       const other = bench.strategy();
-      expect(await outcome(other.acquire(wish('dead', { waitTime: 500 })))).toBe('LOCK_BUSY');
+      expect(await outcome(other.acquire(lockRequest('dead', { waitTime: 500 })))).toBe('LOCK_BUSY');
       expect(await other.forceRelease?.('dead')).toBe(true);
-      expect(await outcome(releaseOf(other.acquire(wish('dead', { waitTime: 0 }))))).toBe('fine');
+      expect(await outcome(releaseOf(other.acquire(lockRequest('dead', { waitTime: 0 }))))).toBe('fine');
     });
 
     it('lets the holder itself hold longer', async () => {
       const strategy = bench.strategy();
-      const lease = await strategy.acquire(wish('longer', { holdAtLeast: 50 }));
-      expect(await outcome(strategy.acquire(wish('longer', { waitTime: 100 })))).toBe('LOCK_BUSY');
+      const lease = await strategy.acquire(lockRequest('longer', { holdAtLeast: 50 }));
+      expect(await outcome(strategy.acquire(lockRequest('longer', { waitTime: 100 })))).toBe('LOCK_BUSY');
       await lease.release();
-      expect(await outcome(releaseOf(strategy.acquire(wish('longer', { waitTime: 0 }))))).toBe('fine');
+      expect(await outcome(releaseOf(strategy.acquire(lockRequest('longer', { waitTime: 0 }))))).toBe('fine');
     });
 
     it('grants one of several calls at the same moment', async () => {
@@ -313,7 +317,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const outcomes = await Promise.all(
         strategies.flatMap((strategy) =>
           [1, 2].map(() =>
-            outcome(releaseOf(strategy.acquire(wish('tick', { waitTime: 0, holdAtLeast: 60_000 })))),
+            outcome(releaseOf(strategy.acquire(lockRequest('tick', { waitTime: 0, holdAtLeast: 60_000 })))),
           ),
         ),
       );
@@ -324,22 +328,24 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('is over in time for others after a nested call found it', async () => {
       const strategy = bench.strategy();
       const other = bench.strategy({}, await bench.openDataSource());
-      await releaseOf(strategy.acquire(wish('found', { holdAtLeast: 3_000 })));
-      const around = await strategy.acquire(wish('around'));
+      await releaseOf(strategy.acquire(lockRequest('found', { holdAtLeast: 3_000 })));
+      const around = await strategy.acquire(lockRequest('around'));
       await around.transaction?.run(async () => {
-        expect(await outcome(strategy.acquire(wish('found', { waitTime: 0 })))).toBe('LOCK_BUSY');
+        expect(await outcome(strategy.acquire(lockRequest('found', { waitTime: 0 })))).toBe('LOCK_BUSY');
       });
-      expect(await outcome(releaseOf(other.acquire(wish('found'))))).toBe('fine');
+      expect(await outcome(releaseOf(other.acquire(lockRequest('found'))))).toBe('fine');
       await around.release();
     });
 
     it('ends for waiters with a forced release', async () => {
       const strategy = bench.strategy();
-      await releaseOf(strategy.acquire(wish('forced', { holdAtLeast: 60_000 })));
-      expect(await outcome(strategy.acquire(wish('forced', { waitTime: 0 })))).toBe('LOCK_BUSY');
-      const waiting = outcome(releaseOf(strategy.acquire(wish('forced', { waitTime: 20_000 }))));
+      await releaseOf(strategy.acquire(lockRequest('forced', { holdAtLeast: 60_000 })));
+      expect(await outcome(strategy.acquire(lockRequest('forced', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      const waiting = outcome(releaseOf(strategy.acquire(lockRequest('forced', { waitTime: 20_000 }))));
       // A later call has heard how long the lock is kept, so the waiter has, too.
-      expect(await outcome(bench.strategy().acquire(wish('forced', { waitTime: 500 })))).toBe('LOCK_BUSY');
+      expect(await outcome(bench.strategy().acquire(lockRequest('forced', { waitTime: 500 })))).toBe(
+        'LOCK_BUSY',
+      );
       await strategy.forceRelease?.('forced');
       expect(await waiting).toBe('fine');
     });
@@ -351,12 +357,12 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
           `${count} wait`,
           async () => (await strategy.inspect?.('nightly'))?.waiters.length === count,
         );
-      const first = await bench.strategy().acquire(wish('nightly'));
-      const job = bench.strategy().acquire(wish('nightly', { waitTime: 3_000, holdAtLeast: 60_000 }));
+      const first = await bench.strategy().acquire(lockRequest('nightly'));
+      const job = bench.strategy().acquire(lockRequest('nightly', { waitTime: 3_000, holdAtLeast: 60_000 }));
       await waiters(1);
-      const around = await strategy.acquire(wish('around'));
+      const around = await strategy.acquire(lockRequest('around'));
       await around.transaction?.run(async () => {
-        const nested = outcome(strategy.acquire(wish('nightly', { waitTime: 3_000 })));
+        const nested = outcome(strategy.acquire(lockRequest('nightly', { waitTime: 3_000 })));
         await waiters(2);
         await first.transaction?.commit(); // MariaDB keeps the order of waiters only if the lock's row stays.
         expect(await outcome(job)).toBe('LOCK_BUSY');
@@ -366,10 +372,10 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
 
     it('keeps the row of an entity as well', async () => {
       const strategy = bench.strategy({ resources });
-      await (await strategy.acquire(wish('stock:1', { holdAtLeast: 60_000 }))).release();
-      expect(await outcome(strategy.acquire(wish('stock:1', { waitTime: 0 })))).toBe('LOCK_BUSY');
+      await (await strategy.acquire(lockRequest('stock:1', { holdAtLeast: 60_000 }))).release();
+      expect(await outcome(strategy.acquire(lockRequest('stock:1', { waitTime: 0 })))).toBe('LOCK_BUSY');
       await strategy.forceRelease?.('stock:1');
-      await (await strategy.acquire(wish('stock:1', { waitTime: 0 }))).release();
+      await (await strategy.acquire(lockRequest('stock:1', { waitTime: 0 }))).release();
     });
   });
 
@@ -383,8 +389,8 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
         waiters: [],
       });
       const before = Date.now();
-      const lease = await strategy.acquire(wish('seen'));
-      const waiting = [strategy.acquire(wish('seen')), strategy.acquire(wish('seen'))];
+      const lease = await strategy.acquire(lockRequest('seen'));
+      const waiting = [strategy.acquire(lockRequest('seen')), strategy.acquire(lockRequest('seen'))];
       await eventually('both wait', async () => (await strategy.inspect?.('seen'))?.waiters.length === 2);
       const seen = await strategy.inspect?.('seen');
       expect(seen).toMatchObject({
@@ -404,9 +410,9 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       const strategy = bench.strategy({ resources });
       for (const key of ['forced', 'stock:1']) {
         expect(await strategy.forceRelease?.(key)).toBe(false);
-        const lease = await strategy.acquire(wish(key));
+        const lease = await strategy.acquire(lockRequest(key));
         expect(await strategy.forceRelease?.(key)).toBe(true);
-        const next = await strategy.acquire(wish(key));
+        const next = await strategy.acquire(lockRequest(key));
         await eventually('the signal aborts', () => lease.signal.aborted);
         expect(lease.signal.reason).toMatchObject({ code: 'LOCK_LOST', key });
         await lease.release();
@@ -416,12 +422,12 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
 
     it('takes a lock only from the holder with the given token', async () => {
       const strategy = bench.strategy();
-      const first = await strategy.acquire(wish('outer'));
+      const first = await strategy.acquire(lockRequest('outer'));
       await first.release();
-      const outer = await strategy.acquire(wish('outer'));
+      const outer = await strategy.acquire(lockRequest('outer'));
       expect(await strategy.forceRelease?.('outer', first.token)).toBe(false);
       expect(outer.signal.aborted).toBe(false);
-      const inner = await outer.transaction?.run(() => strategy.acquire(wish('inner')));
+      const inner = await outer.transaction?.run(() => strategy.acquire(lockRequest('inner')));
       const [sleep, running] = isPostgres
         ? [
             'SELECT pg_sleep(60)',
@@ -433,7 +439,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       await eventually('the query runs', async () => (await look()).length === 1);
       expect(await strategy.forceRelease?.('inner', inner?.token)).toBe(true);
       expect([outer, inner].map((lease) => lease?.signal.aborted)).toEqual([true, true]);
-      expect(await outcome(releaseOf(strategy.acquire(wish('inner'))))).toBe('fine');
+      expect(await outcome(releaseOf(strategy.acquire(lockRequest('inner'))))).toBe('fine');
       await Promise.all([query, inner?.release(), outer.release()]);
     });
   });
@@ -449,7 +455,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
           message: expect.stringContaining('InstallDistributedLock1798156800000') as string,
         };
         await expect(strategy.connect?.()).rejects.toMatchObject(missing);
-        await expect(strategy.acquire(wish('no-table'))).rejects.toMatchObject(missing);
+        await expect(strategy.acquire(lockRequest('no-table'))).rejects.toMatchObject(missing);
       } finally {
         await createLockTable(dataSource);
       }
@@ -460,7 +466,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       await dropLockTable(dataSource);
       const strategy = bench.strategy({}, dataSource);
       await strategy.connect?.();
-      await (await strategy.acquire(wish('made'))).release();
+      await (await strategy.acquire(lockRequest('made'))).release();
     });
 
     it('refuses an entity that is not the data source’s', async () => {
@@ -476,7 +482,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
       await dataSource.destroy();
       const strategy = bench.strategy({}, dataSource);
       await strategy.connect?.();
-      await expect(strategy.acquire(wish('gone'))).rejects.toMatchObject({
+      await expect(strategy.acquire(lockRequest('gone'))).rejects.toMatchObject({
         code: 'LOCK_UNAVAILABLE',
         key: 'gone',
       });
@@ -486,23 +492,23 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
   describe('the shutdown', () => {
     it('rejects waiters, and gives free locks until the end', async () => {
       const strategy = bench.strategy();
-      const lease = await strategy.acquire(wish('end'));
-      const waiting = [1, 2, 3].map(() => outcome(strategy.acquire(wish('end'))));
+      const lease = await strategy.acquire(lockRequest('end'));
+      const waiting = [1, 2, 3].map(() => outcome(strategy.acquire(lockRequest('end'))));
       await eventually('they wait', async () => (await strategy.inspect?.('end'))?.waiters.length === 3);
       strategy.rejectWaiters?.();
       expect(await Promise.all(waiting)).toEqual(Array(3).fill('LOCK_SHUTDOWN'));
-      expect(await outcome(releaseOf(strategy.acquire(wish('free'))))).toBe('fine');
+      expect(await outcome(releaseOf(strategy.acquire(lockRequest('free'))))).toBe('fine');
       await lease.release();
       await strategy.close?.();
-      expect(await outcome(strategy.acquire(wish('end')))).toBe('LOCK_SHUTDOWN');
+      expect(await outcome(strategy.acquire(lockRequest('end')))).toBe('LOCK_SHUTDOWN');
     });
 
     it('rejects each waiter with its own key', async () => {
       await bench.dataSource.getRepository(Stock).save({ id: 7, sku: 'lamp', quantity: 10 });
-      const holder = await bench.strategy({ resources }).acquire(wish('stock:7'));
+      const holder = await bench.strategy({ resources }).acquire(lockRequest('stock:7'));
       const strategy = bench.strategy({ resources });
       const waiting = ['stock:07', 'stock:007', 'stock:0007'].map((key) =>
-        strategy.acquire(wish(key)).catch((error: unknown) => error),
+        strategy.acquire(lockRequest(key)).catch((error: unknown) => error),
       );
       await eventually('they wait', async () => (await strategy.inspect?.('stock:7'))?.waiters.length === 3);
       strategy.rejectWaiters?.();
@@ -515,10 +521,10 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     });
 
     it('leaves a data source that can be destroyed at once, despite a waiter', async () => {
-      const holder = await bench.strategy().acquire(wish('destroyed'));
+      const holder = await bench.strategy().acquire(lockRequest('destroyed'));
       const dataSource = await bench.openDataSource();
       const strategy = bench.strategy({}, dataSource);
-      const waiting = outcome(strategy.acquire(wish('destroyed')));
+      const waiting = outcome(strategy.acquire(lockRequest('destroyed')));
       await eventually('it waits', async () => {
         return (await bench.strategy().inspect?.('destroyed'))?.waiters.length === 1;
       });
@@ -531,11 +537,11 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     it('rolls back held locks, and leaves the data source open', async () => {
       const dataSource = await bench.openDataSource();
       const strategy = bench.strategy({}, dataSource);
-      await strategy.acquire(wish('left'));
+      await strategy.acquire(lockRequest('left'));
       await strategy.close?.();
       expect(await dataSource.query('SELECT 1 AS one')).toHaveLength(1);
       const other = bench.strategy();
-      expect(await outcome(releaseOf(other.acquire(wish('left', { waitTime: 0 }))))).toBe('fine');
+      expect(await outcome(releaseOf(other.acquire(lockRequest('left', { waitTime: 0 }))))).toBe('fine');
     });
   });
 
@@ -543,7 +549,7 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
     const strategy = bench.strategy();
     await bench.dataSource.query('DELETE FROM distributed_lock');
     for (const [name, holdAtLeast] of Object.entries({ old: 1, held: 60_000, new: 1 })) {
-      const lease = await strategy.acquire(wish(name, { holdAtLeast }));
+      const lease = await strategy.acquire(lockRequest(name, { holdAtLeast }));
       await lease.release();
     }
     await bench.dataSource.query(
@@ -571,14 +577,14 @@ describeOnDatabases('typeormLock', (bench, isPostgres) => {
         SELECT seq, seq, 0, 'sequence', 9000000000000 FROM ${series}`,
     );
     const strategy = bench.strategy({}, await bench.openDataSource());
-    await releaseOf(strategy.acquire(wish('free')));
+    await releaseOf(strategy.acquire(lockRequest('free')));
     const database = new LockDatabase(contextOf(bench.dataSource));
     const outcomes = new Set<string>();
     for (let round = 0; round < 5; round += 1) {
       let isPurging = true;
       const purge = database.purge.run().finally(() => (isPurging = false));
       while (isPurging)
-        outcomes.add(await outcome(releaseOf(strategy.acquire(wish('free', { waitTime: 0 })))));
+        outcomes.add(await outcome(releaseOf(strategy.acquire(lockRequest('free', { waitTime: 0 })))));
       await purge;
     }
     expect([...outcomes]).toEqual(['fine']);

@@ -32,7 +32,7 @@ export interface CallSpec {
   /** Whether this is a job's call whose keys count as the same at every run: see `FixedKeys`. */
   readonly hasFixedJobKeys?: boolean;
   /** Present when a scheduled job runs a tick that it has claimed. Resolves to whether the call retries after this error. */
-  readonly asksAgain?: ((refusal: unknown) => Promise<boolean>) | undefined;
+  readonly retriesAfter?: ((refusal: unknown) => Promise<boolean>) | undefined;
 }
 
 /** Where an event comes from. `process` is an in-process event, which an HTTP request may be awaiting through `emitAsync()`. */

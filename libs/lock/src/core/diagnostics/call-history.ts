@@ -126,13 +126,13 @@ export class CallHistory {
   }
 
   ended(call: TimedCall, isLost: boolean, isForced = false): void {
-    const { takenAt, keyRequest: facts, template } = call;
-    const { key } = facts.event;
-    const label = facts.call.method ?? facts.event.label;
-    const closedUntil = takenAt + facts.request.holdAtLeast;
+    const { takenAt, keyRequest, template } = call;
+    const { key } = keyRequest.event;
+    const label = keyRequest.call.method ?? keyRequest.event.label;
+    const closedUntil = takenAt + keyRequest.request.holdAtLeast;
     const now = performance.now();
     template.holding -= 1;
-    this.contended.get(key)?.served(now, facts.request.limit === undefined);
+    this.contended.get(key)?.served(now, keyRequest.request.limit === undefined);
     if (isLost) this.losses.push({ key, label, from: takenAt, to: now, isForced });
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
@@ -190,11 +190,11 @@ export class CallHistory {
  * How a call with `whenBusy: 'skip'` has ended. If a call that is no job throws, such as a route that responds with 409, the error is just
  * the response to its caller and is in no log. So such a call has no outcome.
  */
-function outcomeOf({ work, keyRequest: facts }: TimedCall, isLost: boolean): RunEnding | undefined {
+function outcomeOf({ work, keyRequest }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
   if (isLost) return 'interrupted';
   if (work.hasFailed !== true && work.failure === undefined) return 'succeeded';
-  return (facts.call.isJob ?? !(work.failure?.error instanceof HttpException)) ? 'failed' : undefined;
+  return (keyRequest.call.isJob ?? !(work.failure?.error instanceof HttpException)) ? 'failed' : undefined;
 }
 
 /**

@@ -99,8 +99,8 @@ export class LockReporter implements HoldListener {
 }
 
 /** The event of a wait, with its key as the application has written it. */
-function typedEventOf({ keyRequest: facts }: TrackedLock, { key, typed }: CallKey): LockEvent {
-  return typed === key ? facts.event : { ...facts.event, key: typed };
+function typedEventOf({ keyRequest }: TrackedLock, { key, typed }: CallKey): LockEvent {
+  return typed === key ? keyRequest.event : { ...keyRequest.event, key: typed };
 }
 
 /** Whether anything wants to be told at once when the lock is lost. If nothing does, the lock's abort signals need not be created. */

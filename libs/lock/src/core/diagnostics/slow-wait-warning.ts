@@ -131,8 +131,8 @@ export class SlowWaitWarning {
   private adviceOnHolders(waiter: TrackedLock): string | undefined {
     const { key, label } = waiter.keyRequest.event;
     const holds = waiter.template.past.all().filter((past) => past.key === key && past.to > waiter.startedAt);
-    this.holding?.forEach(({ keyRequest: facts, takenAt, work }) => {
-      if (facts.event.key === key && facts.strategy === waiter.keyRequest.strategy)
+    this.holding?.forEach(({ keyRequest, takenAt, work }) => {
+      if (keyRequest.event.key === key && keyRequest.strategy === waiter.keyRequest.strategy)
         holds.push({ key, label, from: takenAt, to: performance.now(), poolWait: work?.poolWait });
     });
     let [held, waited] = [0, 0];
@@ -147,14 +147,11 @@ export class SlowWaitWarning {
    * Completes the store's state of a lock with what this process knows. The store's state is not enough: Redis counts the calls that share
    * a grant as one holder, and MariaDB doesn't say since when a lock is held.
    */
-  private contentionOf(
-    { keyRequest: facts, history }: TrackedLock,
-    state: LockState | undefined,
-  ): Contention {
-    const { key } = facts.request;
+  private contentionOf({ keyRequest, history }: TrackedLock, state: LockState | undefined): Contention {
+    const { key } = keyRequest.request;
     let ownWaiters = 0;
     this.waiting.forEach((other) => {
-      if (other.keyRequest.request.key === key && other.keyRequest.strategy === facts.strategy)
+      if (other.keyRequest.request.key === key && other.keyRequest.strategy === keyRequest.strategy)
         ownWaiters += 1;
     });
     const since = state?.holders.at(0)?.since?.getTime() ?? -Infinity;
@@ -224,8 +221,8 @@ const POOL_ADVICE =
 const EVENT_ADVICE =
   'It handles an event, so it waits up to ten minutes. If that is usual, make the work shorter, or fetch fewer events at once.';
 
-function isPatient({ keyRequest: facts }: TrackedLock): boolean {
-  return facts.wait?.isPatient === true;
+function isPatient({ keyRequest }: TrackedLock): boolean {
+  return keyRequest.wait?.isPatient === true;
 }
 
 /**

@@ -25,10 +25,10 @@ export function adviceOnBusy(
   waiter: TrackedLock,
   acquired: AcquiredLocks,
 ): string | undefined {
-  const { keyRequest: facts, frame, startedAt } = waiter;
-  const { request, strategy } = facts;
+  const { keyRequest, frame, startedAt } = waiter;
+  const { request, strategy } = keyRequest;
   const hasWaited = request.waitTime > 0;
-  const onLease = adviceOnLease(facts, acquired);
+  const onLease = adviceOnLease(keyRequest, acquired);
   const onTransaction = hasWaited
     ? (adviceOnPool(frame, startedAt) ?? adviceOnManual(strategy, request.key))
     : undefined;
@@ -72,9 +72,9 @@ export function isNested({ frame }: TrackedLock): boolean {
  * @param heldFor - milliseconds for which the holder has had the lock, if the store was inspected
  */
 export function adviceOnNesting(waiter: TrackedLock, heldFor = Infinity): string | undefined {
-  const { keyRequest: facts, history, startedAt } = waiter;
+  const { keyRequest, history, startedAt } = waiter;
   const now = performance.now();
-  const servedAt = history.contended.get(facts.request.key)?.servedAt ?? -Infinity;
+  const servedAt = history.contended.get(keyRequest.request.key)?.servedAt ?? -Infinity;
   const isMoving = Math.min(heldFor, now - servedAt) < (now - startedAt) / 2;
   if (isMoving || !isNested(waiter)) return undefined;
   return (

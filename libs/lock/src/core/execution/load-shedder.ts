@@ -56,7 +56,7 @@ export class LoadShedder {
   private beginOverload(): Overload {
     const { size } = this.waiting;
     const keys = new Set<string>();
-    this.waiting.forEach(({ keyRequest: facts }) => keys.add(facts.call.keys[0]));
+    this.waiting.forEach(({ keyRequest }) => keys.add(keyRequest.call.keys[0]));
     const refusal = new LockUnavailableError(
       `${size} calls are waiting for locks in this process, which is the limit for its memory. Make fewer calls at once, or put such ` +
         'work into a queue.',

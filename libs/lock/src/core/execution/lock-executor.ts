@@ -245,7 +245,7 @@ export class LockExecutor {
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
     // A skipped call relies on the holder to do the work. In the grace period after a restart of Redis there may be no holder, so the call
     // throws instead. The run of a claimed tick is exempt, because it has its own retries.
-    if (error.isGracePeriod === true && call.asksAgain === undefined) throw error;
+    if (error.isGracePeriod === true && call.retriesAfter === undefined) throw error;
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;
   }

@@ -132,10 +132,10 @@ export class LockRuntime implements WaitPolicy {
     const acquiring = this.shutdown.signal.aborted
       ? this.shutdown.acquireLate(keyRequest, send)
       : send(keyRequest.request);
-    const { asksAgain } = keyRequest.call;
-    if (asksAgain === undefined) return acquiring;
+    const { retriesAfter } = keyRequest.call;
+    if (retriesAfter === undefined) return acquiring;
     return acquiring.catch(async (refusal: unknown) => {
-      if (await asksAgain(refusal)) return this.request(keyRequest, send);
+      if (await retriesAfter(refusal)) return this.request(keyRequest, send);
       throw refusal;
     });
   }

@@ -259,8 +259,8 @@ export class Shutdown {
   }
 }
 
-const isOrdinary = ({ keyRequest: facts }: TrackedLock): boolean => facts.wait === undefined;
-const isEvent = ({ keyRequest: facts }: TrackedLock): boolean => facts.call.eventSource !== undefined;
+const isOrdinary = ({ keyRequest }: TrackedLock): boolean => keyRequest.wait === undefined;
+const isEvent = ({ keyRequest }: TrackedLock): boolean => keyRequest.call.eventSource !== undefined;
 
 /**
  * Returns a function that tells whether any call that is in the list at this moment is still there. Calls that are added later, and calls

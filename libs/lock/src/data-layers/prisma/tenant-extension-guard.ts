@@ -48,8 +48,10 @@ export class TenantWatch {
     return this.queryRowSecurity(link);
   }
 
-  private watches({ lockedFamily: lockedIn, begunBy, onBegin }: LayerLink): boolean {
-    return this.isSecured !== false && lockedIn === 'postgres' && begunBy === 'lock' && onBegin === undefined;
+  private watches({ lockedFamily, begunBy, onBegin }: LayerLink): boolean {
+    return (
+      this.isSecured !== false && lockedFamily === 'postgres' && begunBy === 'lock' && onBegin === undefined
+    );
   }
 
   private async queryRowSecurity(link: LayerLink): Promise<void> {

@@ -25,8 +25,8 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   const victims = new Set<string>();
   // Failures since the last granted lock count however old they are, because the next call would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
-  for (const { keyRequest: facts, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
-    const { key } = facts.event;
+  for (const { keyRequest, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
+    const { key } = keyRequest.event;
     if (own !== history || causes.has(key)) continue;
     if (!victims.has(key) && strategy?.lacksConnection?.(key) !== true) continue;
     victims.add(key);
@@ -54,16 +54,17 @@ function slowCallsOf(
     counted.add(call.keyRequest.call);
     strategy = call.keyRequest.strategy;
   }
-  calls.waiting.forEach(({ keyRequest: facts, history: own, startedAt }) => {
-    const { key } = facts.event;
-    const pooled: PooledStrategy = facts.strategy;
+  calls.waiting.forEach(({ keyRequest, history: own, startedAt }) => {
+    const { key } = keyRequest.event;
+    const pooled: PooledStrategy = keyRequest.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
     // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
-    if (!isSlow || causes.has(key) || counted.has(facts.call) || !pooled.waitsWithConnection(key)) return;
+    if (!isSlow || causes.has(key) || counted.has(keyRequest.call) || !pooled.waitsWithConnection(key))
+      return;
     causes.set(key, 'awaited');
-    counted.add(facts.call);
+    counted.add(keyRequest.call);
     strategy = pooled;
   });
   return { causes, strategy };

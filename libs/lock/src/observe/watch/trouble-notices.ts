@@ -50,7 +50,7 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
   const since = now - MIN_TROUBLE_MS;
   const lasting = (list: CallList): readonly TrackedLock[] =>
     [...list.before(since)].filter((call) => call.history === history);
-  const keyOf = ({ keyRequest: facts }: TrackedLock): string => facts.event.key;
+  const keyOf = ({ keyRequest }: TrackedLock): string => keyRequest.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
   // Leaders and their followers come last, because they hold and wait forever, and could push a stuck lock over the limit.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>

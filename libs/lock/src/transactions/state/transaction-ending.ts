@@ -238,10 +238,10 @@ export class Ending {
 
   /** The error for a failed COMMIT. If the application has begun the transaction, it gets its client's error, as without the library. */
   private failCommit(error: unknown): unknown {
-    const { begunBy, lockedFamily: lockedIn } = this.transaction.link;
-    if (lockedIn === undefined || error instanceof LockError) return error;
+    const { begunBy, lockedFamily } = this.transaction.link;
+    if (lockedFamily === undefined || error instanceof LockError) return error;
     // The server has rejected the COMMIT, as for a deferred constraint. So it is certain that nothing is stored.
-    if (rollbackExtentOf(error, lockedIn) !== 'unknown') return error;
+    if (rollbackExtentOf(error, lockedFamily) !== 'unknown') return error;
     this.mayBeStored = true;
     return begunBy === 'lock' ? this.lose(unconfirmedCommit(error)) : error;
   }
@@ -345,12 +345,12 @@ export class Ending {
    * @param failure - the error of the statement just before the check
    */
   private lossShownBy(response: unknown, failure?: unknown): Loss {
-    const { lockedFamily: lockedIn, family } = this.transaction.link;
+    const { lockedFamily, family } = this.transaction.link;
     if (hasCode(response, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
     if (isOutsideTransaction(response))
       return hasCode(failure, LOCK_WAIT_TIMEOUT) ? failedQuery(failure, 'mysql') : ENDED_BY_STATEMENT;
     // The connection is broken. On MySQL and MariaDB, a statement that the library can't see may have committed before, as DDL does.
-    return { ...unusableConnection(response), mayBeStored: lockedIn === 'mysql' && family === undefined };
+    return { ...unusableConnection(response), mayBeStored: lockedFamily === 'mysql' && family === undefined };
   }
 
   /** Records that the server no longer has the transaction, and fails the transaction. Returns the error of the first such loss. */

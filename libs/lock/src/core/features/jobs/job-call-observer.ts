@@ -8,7 +8,7 @@ import { processGlobal } from '../../../utils/process-global.js';
 import { currentLease, type Lease } from '../../call/lease.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
-export interface CallWatcher extends Pick<CallSpec, 'asksAgain'> {
+export interface CallWatcher extends Pick<CallSpec, 'retriesAfter'> {
   /** The name of the watched method: `Settlement.settle`. */
   readonly label: string;
   /** Called when the locked call is made. */
@@ -42,7 +42,7 @@ export function runWatched<T>(
   const { context } = watching;
   const watcher = context.getStore();
   if (watcher?.label !== call.label) return run(call, work);
-  const result = run({ ...call, asksAgain: watcher.asksAgain }, () => {
+  const result = run({ ...call, retriesAfter: watcher.retriesAfter }, () => {
     watcher.entered(currentLease());
     // The body runs without the watcher, because it may call the same method again, even on another object.
     return context.run(undefined, work);

@@ -285,18 +285,18 @@ export abstract class RunnerLink implements GatedLink<Runner> {
 
   watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const sql = textOf(statement);
-    const { lockedFamily: lockedIn } = this;
+    const { lockedFamily } = this;
     const response = this.watchSession(sql, this.watchResponse(send));
-    if (lockedIn === undefined) return response;
+    if (lockedFamily === undefined) return response;
     const mayBeRaw =
-      lockedIn === 'postgres' && RawSavepoints.mayBeIn(sql) && this.transaction.openSavepoints === 0;
+      lockedFamily === 'postgres' && RawSavepoints.mayBeIn(sql) && this.transaction.openSavepoints === 0;
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
     return response.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
       // The guard has already passed the error to `Ending`. On PostgreSQL, or if the connection has ended, the error alone shows what is
       // lost. After an error from MySQL or MariaDB, `Ending` must still find out whether the transaction is open.
-      if (lockedIn === 'mysql' && isRefusal(error))
-        await ending.handleFailedStatement(error, lockedIn, { mayBeInSavepoint: this.depth > 1 });
+      if (lockedFamily === 'mysql' && isRefusal(error))
+        await ending.handleFailedStatement(error, lockedFamily, { mayBeInSavepoint: this.depth > 1 });
       throw ending.errorFor(error);
     });
   }

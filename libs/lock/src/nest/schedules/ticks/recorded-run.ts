@@ -30,7 +30,7 @@ export class RecordedRun implements CallWatcher {
   readonly label: string;
   /** Resolves when the run has ended, and its outcome has been handed to the job's record. */
   readonly ended: Promise<void>;
-  asksAgain: CallWatcher['asksAgain'];
+  retriesAfter: CallWatcher['retriesAfter'];
   private markEnded!: () => void;
   private readonly runInfo: Pick<StoredRun, 'id' | 'tick' | 'server' | 'startedAt' | 'overdueAt'>;
   private readonly ttl: number;
@@ -72,8 +72,8 @@ export class RecordedRun implements CallWatcher {
   }
 
   /** Calls the job's method, settles as the method does, and records the outcome afterwards. */
-  async run(method: () => unknown, asksAgain: CallWatcher['asksAgain']): Promise<void> {
-    this.asksAgain = asksAgain;
+  async run(method: () => unknown, retriesAfter: CallWatcher['retriesAfter']): Promise<void> {
+    this.retriesAfter = retriesAfter;
     let failure: { readonly error: unknown } | undefined;
     try {
       await watchCalls(this, method);

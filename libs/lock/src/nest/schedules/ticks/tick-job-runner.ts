@@ -364,12 +364,12 @@ export class TickJob {
       const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
         const warning = timed && scheduleHangWarning(timed, overdueAt);
-        const asksAgain = (lockError: unknown): Promise<boolean> =>
+        const retriesAfter = (lockError: unknown): Promise<boolean> =>
           this.shouldRetryAcquire(lockError, target, tick, retries);
         try {
           await (run === undefined
-            ? watchCalls({ ...UNRECORDED, label, asksAgain }, call)
-            : run.run(call, asksAgain));
+            ? watchCalls({ ...UNRECORDED, label, retriesAfter }, call)
+            : run.run(call, retriesAfter));
         } finally {
           clearTimeout(warning);
         }

@@ -131,7 +131,7 @@ export function jobText(job: JobRow, now: number): readonly string[] {
 
 function detailsOf(job: JobRow, now: number): readonly (readonly [name: string, value: string])[] {
   const { lastSuccess, failedRun, label, schedule } = job;
-  const facts = {
+  const details = {
     Threw: failedRun?.error,
     Message: messageOf(job, now),
     'Running again': nextRunOf(job),
@@ -141,7 +141,7 @@ function detailsOf(job: JobRow, now: number): readonly (readonly [name: string, 
     Schedule: schedule,
     Method: label,
   };
-  return Object.entries(facts).flatMap(([name, value]) =>
+  return Object.entries(details).flatMap(([name, value]) =>
     value === undefined ? [] : [[name, value] as const],
   );
 }
