@@ -1,4 +1,4 @@
-// A transactional step asks the store whether an old lock is still held: see `transactions/fences.ts`.
+// A transactional step asks the store whether an old lock is still held: see `transactions/fence-writer.ts`.
 import { randomUUID } from 'node:crypto';
 import { afterCommit, type LockStrategy, type LockTransactions } from 'nestjs-distributed-lock';
 import { freePort } from '../../demo/databases/free-port';

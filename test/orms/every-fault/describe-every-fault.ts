@@ -12,7 +12,7 @@ import { describeSetUps } from './scene';
 import type { Database, Send } from './set-ups';
 import { LIMITS } from './time-outs';
 
-/** The cells that stay wrong, because the clients have no plain cure. `docs/edge-cases/pools.md` and `transactions/failures.ts` state these limits. */
+/** The cells that stay wrong, because the clients have no plain cure. `docs/edge-cases/pools.md` and `transactions/state/statement-failures.ts` state these limits. */
 const WRONG_CELLS: Readonly<Record<string, Readonly<Record<string, Promised>>>> = {
   // From 1.0.0-rc.6 on, Drizzle releases the connection after a failed BEGIN.
   ...(/^0\.|beta|rc\.[1-5]\b/.test(npmVersion) && {

@@ -1,5 +1,5 @@
 /**
- * What the library wraps in Drizzle with or without its data layer. A patch is never removed. `replicas.ts` has two more.
+ * What the library wraps in Drizzle with or without its data layer. A patch is never removed. `primary-reads.ts` has two more.
  *
  * | where                       | what                                 | why                                                   |
  * | --------------------------- | ------------------------------------ | ----------------------------------------------------- |

@@ -1,5 +1,5 @@
 /**
- * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `./query-runs.ts`.
+ * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `lazy-query-reruns.ts`.
  *
  * A query remembers its first result, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
  * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.

@@ -9,9 +9,9 @@
  * | `_transactionWithCallback` | makes a savepoint in a locked call. Elsewhere it makes a lock inside last until the commit          |
  * | `_transactionWithArray`    | makes a savepoint in a locked call                                                                  |
  * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
- * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `./rollback.ts` |
+ * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `rollback-timeout-guard.ts` |
  *
- * With the extension for replicas, `_request` is wrapped once more: see `replicas.ts`.
+ * With the extension for replicas, `_request` is wrapped once more: see `primary-reads.ts`.
  *
  * A query that was in such an array gets its own `then`, `catch` and `finally`: see `batched-queries.ts`.
  *

@@ -1,5 +1,5 @@
 /**
- * What the library wraps in Prisma with or without its data layer. A patch is never removed. `replicas.ts` has one more.
+ * What the library wraps in Prisma with or without its data layer. A patch is never removed. `primary-reads.ts` has one more.
  *
  * | where                   | what              | why                                                                   |
  * | ----------------------- | ----------------- | --------------------------------------------------------------------- |

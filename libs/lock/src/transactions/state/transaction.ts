@@ -9,7 +9,7 @@
  * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). The **source** is the data source or
  *   transaction host that the transaction was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
- * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`transaction-ending.ts`, `failures.ts`).
+ * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`transaction-ending.ts`, `statement-failures.ts`).
  * - A **fence** is a lock's token in the lock table. It makes the database reject a holder that has lost its lock (`fence-writer.ts`).
  * - **Late work** is a query or call that arrives after its level has ended, usually because an `await` is missing.
  * - `transaction-coordinator.ts` and `call-transactions.ts` begin and end transactions for the calls of `core/`.
