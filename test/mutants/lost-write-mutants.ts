@@ -49,7 +49,11 @@ export const LOST_WRITE_MUTANTS: readonly Mutant[] = [
   ),
   mutant(
     "runs an entity's getter",
-    ['data-layers/typeorm/runners/savepoint-manager', 'Reflect.get : ownValue', 'Reflect.get : Reflect.get'],
+    [
+      'data-layers/typeorm/runners/savepoint-entity-manager',
+      'Reflect.get : ownValue',
+      'Reflect.get : Reflect.get',
+    ],
     TYPEORM,
     'keeps the column of a lazy relation named manager',
   ),

@@ -11,7 +11,7 @@ import { LockService } from '../../libs/lock/src/core/service/lock.service';
 import { Transaction } from '../../libs/lock/src/transactions/state/transaction';
 import { memoryLock } from '../../libs/lock/src/stores/memory/index';
 import { redisLock } from '../../libs/lock/src/entries/redis';
-import { newInstanceId } from '../../libs/lock/src/stores/redis/instance-id';
+import { newInstanceId } from '../../libs/lock/src/stores/redis/strategy-instance-id';
 import { LockWatch } from '../../libs/lock/src/observe/watch/lock-watch';
 
 describe('the watch over all locks', () => {

@@ -2,7 +2,7 @@ import { describeOnDatabases, outcome } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
 import { LockLink } from '../../../libs/lock/src/data-layers/typeorm/session/lock-link';
-import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/wait-limit';
+import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/call-wait-limit';
 
 describeOnDatabases('a transaction of a lock', (bench) => {
   it('is lost at once when its connection ended after the begin', async () => {

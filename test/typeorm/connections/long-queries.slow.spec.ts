@@ -6,7 +6,7 @@ import { eventually } from '../../support/eventually';
 import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { LockDatabase } from '../../../libs/lock/src/data-layers/typeorm/session/lock-database';
-import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/wait-limit';
+import { WaitLimit } from '../../../libs/lock/src/data-layers/typeorm/internals/call-wait-limit';
 import { notRun } from '../../support/not-run';
 
 const TTL = 1_000;

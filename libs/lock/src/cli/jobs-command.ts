@@ -10,7 +10,7 @@ import { forgetJob, listJobs } from '../core/features/jobs/job-records.js';
 import { count } from '../observe/watch/model/formatting.js';
 import { ExitCode, type JobCommand } from './argument-parser.js';
 import { formatJobs } from './job-formatter.js';
-import type { Store } from './cli-store.js';
+import type { Store } from './store-contract.js';
 import type { CommandIo } from './command-io.js';
 import { formatJson } from './lock-formatter.js';
 import { awaitStoreResponse, withStore } from './store-opener.js';

@@ -9,7 +9,7 @@ import { mysqlDriver } from '../stores/sql/drivers/mysql2.js';
 import { pgDriver } from '../stores/sql/drivers/pg.js';
 import { sourceOfUrl } from '../stores/sql/drivers/url-settings.js';
 import { type StoreAddress, UsageError } from './argument-parser.js';
-import { databaseAt } from './cli-store.js';
+import { databaseAt } from './store-contract.js';
 
 /** What the CLI needs to send statements to the lock table. */
 export interface LockTableAccess {

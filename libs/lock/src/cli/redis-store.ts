@@ -2,7 +2,7 @@ import { Cluster } from 'ioredis';
 import type { StoreUrl } from '../stores/store-url.js';
 import { redisLock, type RedisLockOptions } from '../stores/redis/redis-lock.js';
 import type { StoreAddress } from './argument-parser.js';
-import { strategyOf, tlsOptionsOf, type Store } from './cli-store.js';
+import { strategyOf, tlsOptionsOf, type Store } from './store-contract.js';
 
 /** Gives the CLI access to the locks that `redisLock()` keeps at this address. */
 export function redisStore(address: StoreAddress, sentinelPassword: string | undefined): Store {

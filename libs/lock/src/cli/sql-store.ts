@@ -10,7 +10,7 @@ import { SerialConnection } from '../stores/sql/serial-connection.js';
 import { sqlLock } from '../stores/sql/sql-lock.js';
 import type { StoreAddress } from './argument-parser.js';
 import { lockTableAt } from './lock-table-access.js';
-import { databaseAt, strategyOf, type Store } from './cli-store.js';
+import { databaseAt, strategyOf, type Store } from './store-contract.js';
 
 /** The least that the strategy takes (milliseconds). */
 const MIN_TIMEOUT = 100;

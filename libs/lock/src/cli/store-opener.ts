@@ -3,7 +3,7 @@ import { Logger } from '@nestjs/common'; // oxlint-disable-line no-restricted-im
 import { LockConfigurationError, LockUnavailableError } from '../contracts/lock-error.js';
 import { isTableError } from '../contracts/internal/table-errors.js';
 import { type Command, UsageError } from './argument-parser.js';
-import type { Store } from './cli-store.js';
+import type { Store } from './store-contract.js';
 import type { CommandIo } from './command-io.js';
 import { withStoreTimeout, unusableStoreError } from './store-errors.js';
 

@@ -2,7 +2,7 @@
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { nativeMethodsOf, routeKnex, type Knex } from '../knex/client.js';
-import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/manual-savepoint.js';
+import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/savepoint-callback-adapter.js';
 
 export interface KnexTx extends Knex {
   executionPromise: Promise<unknown>;

@@ -5,7 +5,7 @@ import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { handleRegistry } from '../../transactions/handle-registry.js';
 import { routeKysely, type Kysely } from '../kysely/client.js';
-import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/manual-savepoint.js';
+import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/savepoint-callback-adapter.js';
 
 /** Per handle: its `savepoint()` that sends the statement. */
 const makers = new WeakMap<Kysely, Kysely['savepoint']>();

@@ -10,7 +10,7 @@ import {
 import { MIN_RESPONSE_TIME_MS, type LockRequest, type StrategyLease } from '../../contracts/lock-strategy.js';
 import type { Caller, Refusal } from './core/lock-core.types.js';
 import { AWAIT_REDIS_ADVICE } from './explain-failure.js';
-import { describeInstance } from './instance-id.js';
+import { describeInstance } from './strategy-instance-id.js';
 import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 

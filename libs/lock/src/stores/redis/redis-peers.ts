@@ -4,7 +4,7 @@ import type { LockPeers } from '../../contracts/lock-strategy.js';
 import { Logger } from '../../utils/logger.js';
 import type { Connection } from './connection/connection.js';
 import type { Router } from './connection/router.js';
-import { describeInstance } from './instance-id.js';
+import { describeInstance } from './strategy-instance-id.js';
 import type { LocalClock } from './local-clock.js';
 import { isRedirection, unreachable } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';

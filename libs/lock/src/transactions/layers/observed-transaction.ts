@@ -9,7 +9,7 @@ import {
   type Ask,
   type ApplicationTransaction,
   type SentStatement,
-} from '../guards/guards.js';
+} from '../guards/statement-guards.js';
 import {
   ASK_ISOLATION,
   keepsSnapshot,

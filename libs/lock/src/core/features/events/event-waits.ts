@@ -2,7 +2,7 @@
  * Lets event handlers wait much longer for their locks than other calls. No caller retries an event, so an event that gets no lock is lost.
  *
  *     run: until the method has begun ─► acquire, per key: until the lock is granted ─► the strategy
- *          again if a lock was lost      again if the strategy rejects too early (`event-queues.ts`)
+ *          again if a lock was lost      again if the strategy rejects too early (`waiting-event-queues.ts`)
  *
  * - An event is **patient** if no option of its method limits its wait. A patient event waits for ten minutes, or for a longer default
  *   `waitTime`. Only a patient event retries after a failure.
@@ -31,7 +31,7 @@ import type { LockStrategyProvider } from '../../execution/lock-strategy.provide
 import type { KeyRequest, EventWait, CallSpec } from '../../call/call-spec.js';
 import { Backlog, type Admission } from './backlog.js';
 import { DropLog } from './dropped-event-log.js';
-import { EventQueues } from './event-queues.js';
+import { EventQueues } from './waiting-event-queues.js';
 
 export const EVENT_WAIT_MS = 600_000;
 

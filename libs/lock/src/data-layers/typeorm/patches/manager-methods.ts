@@ -18,7 +18,7 @@ import { managerContextsOf } from '../runners/manager-contexts.js';
 import { STANDALONE_SAVE, SAVE_BESIDE_TRANSACTION } from '../runners/runner-data.js';
 import { runnerLinkOf } from '../runners/runner-link.js';
 import { aroundCallback } from './runner-methods.js';
-import { savepointManager } from '../runners/savepoint-manager.js';
+import { savepointManager } from '../runners/savepoint-entity-manager.js';
 
 type Work = (manager: Manager) => Promise<unknown>;
 

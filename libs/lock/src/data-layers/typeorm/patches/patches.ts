@@ -66,7 +66,7 @@ import { isInsideLock } from '../../../transactions/state/transaction.js';
 import { isJoined, recordOf, type DataSourceRecord } from '../internals/data-source-record.js';
 import { plainMethods, WATCHED_METHODS } from '../internals/hook-detection.js';
 import { runSave, runTransaction } from './manager-methods.js';
-import { watchIfOutside } from '../joining/outside-query-warning.js';
+import { watchIfOutside } from '../joining/outside-locks-deadlock-warning.js';
 import { asEntityHooks, ENTITY_EVENTS, markingSave } from '../joining/outside-write-check.js';
 import { noteBegin, openStream, releaseRunner, sendQuery } from './runner-methods.js';
 import { createRunner } from './data-source-methods.js';

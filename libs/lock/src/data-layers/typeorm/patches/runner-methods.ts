@@ -5,7 +5,7 @@ import { enterManualTransaction, hasKeptHolds } from '../../../core/call-tree/ma
 import { noteProgress } from '../../../core/call-tree/wait-graph.js';
 import { plainEndOf } from '../../../sql/sql-text-analysis.js';
 import { handleRegistry, type HandleTarget } from '../../../transactions/handle-registry.js';
-import { commitGuarded, sendToGate, type Ask } from '../../../transactions/guards/guards.js';
+import { commitGuarded, sendToGate, type Ask } from '../../../transactions/guards/statement-guards.js';
 import { Transaction } from '../../../transactions/state/transaction.js';
 import { isJoined, recordOf } from '../internals/data-source-record.js';
 import { isConnected, sourceOf, textOfQuery, type Runner } from '../internals/private-members.js';

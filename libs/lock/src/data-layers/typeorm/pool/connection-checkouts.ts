@@ -26,7 +26,7 @@ import type { Permit } from './connection-gate.js';
 import { type ConnectionDatabase, PooledConnection } from './pooled-connection.js';
 import { PoolQueuePosition } from './queue-position.js';
 import { PoolReserve } from './pool-reserve.js';
-import type { WaitLimit } from '../internals/wait-limit.js';
+import type { WaitLimit } from '../internals/call-wait-limit.js';
 
 /** The real `setImmediate`, saved at load time. If a test's fake timers replaced it, a connection would never be released. */
 const nextImmediate = setImmediate;

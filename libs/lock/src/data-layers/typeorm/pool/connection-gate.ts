@@ -2,7 +2,7 @@
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
 import { Latch } from '../../../utils/promises.js';
 import { AdmissionQueue } from './admission-queue.js';
-import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
+import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/call-wait-limit.js';
 
 /**
  * How far the first call in a lock's queue has come:

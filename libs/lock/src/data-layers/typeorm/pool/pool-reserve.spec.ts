@@ -1,5 +1,5 @@
 import { PoolReserve } from './pool-reserve.js';
-import { WaitLimit } from '../internals/wait-limit.js';
+import { WaitLimit } from '../internals/call-wait-limit.js';
 
 describe('the reserve of a pool', () => {
   let reserve: PoolReserve;

@@ -1,5 +1,5 @@
 import { AdmissionQueue } from './admission-queue.js';
-import { ResponseTimeout, type WaitLimit } from '../internals/wait-limit.js';
+import { ResponseTimeout, type WaitLimit } from '../internals/call-wait-limit.js';
 
 /**
  * Makes the transactional calls of one pool leave its last connection free. A call may await work outside its transaction, as in `await

@@ -27,7 +27,7 @@ import type { Script, StatementResult, Statements } from '../../../sql/statement
 import type { Permit } from './connection-gate.js';
 import type { Dialect } from '../../../sql/dialect.js';
 import type { Driver, DriverConnection, Interceptor } from '../drivers/driver.js';
-import { ResponseTimeout, WaitLimit, within } from '../internals/wait-limit.js';
+import { ResponseTimeout, WaitLimit, within } from '../internals/call-wait-limit.js';
 
 /** The extra state of a connection that was taken for a call's transaction. */
 export interface CallCheckout {

@@ -5,7 +5,7 @@ import {
   type Statements,
 } from '../../../sql/statement-script.js';
 import type { Driver, DriverConnection } from '../drivers/driver.js';
-import { within } from '../internals/wait-limit.js';
+import { within } from '../internals/call-wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../internals/private-members.js';
 
 /**

@@ -29,7 +29,7 @@ import type { Driver } from '../drivers/driver.js';
 import { MYSQL2 } from '../drivers/mysql2.js';
 import { PG } from '../drivers/pg.js';
 import { TableCheck } from '../table/table-check.js';
-import { ExplainedTimeout, ResponseTimeout, pause, WaitLimit } from '../internals/wait-limit.js';
+import { ExplainedTimeout, ResponseTimeout, pause, WaitLimit } from '../internals/call-wait-limit.js';
 import type { DataSourceRecord, JoinedRunnerFactory } from '../internals/data-source-record.js';
 import { joinedRunnerFactory } from '../joining/joined-runner.js';
 import { patchForJoining } from '../patches/patches.js';

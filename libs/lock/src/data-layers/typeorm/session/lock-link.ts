@@ -26,7 +26,7 @@ import { type PooledConnection, ROLLBACK_LIMIT_MS } from '../pool/pooled-connect
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
 import { LockSession } from './lock-session.js';
-import { within } from '../internals/wait-limit.js';
+import { within } from '../internals/call-wait-limit.js';
 import type { JoinedRunner } from '../internals/data-source-record.js';
 import { StaleSaveChecks } from '../stale-saves/stale-save-check.js';
 import type { Level } from '../../../transactions/state/transaction-level.js';

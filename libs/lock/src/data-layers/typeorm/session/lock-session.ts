@@ -21,7 +21,7 @@ import { CANCEL_LIMIT_MS, type PooledConnection, ROLLBACK_LIMIT_MS } from '../po
 import type { Grant } from '../../../sql/dialect.js';
 import type { LockDatabase } from './lock-database.js';
 import { patchAroundLateWrappers } from '../patches/patches.js';
-import { ResponseTimeout, type WaitLimit, within } from '../internals/wait-limit.js';
+import { ResponseTimeout, type WaitLimit, within } from '../internals/call-wait-limit.js';
 
 type LossListener = (reason: string, remedy?: string) => void;
 

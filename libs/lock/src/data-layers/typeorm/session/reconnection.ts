@@ -2,7 +2,7 @@ import { hasCode } from '../../../sql/database-errors.js';
 import { hasRows } from '../../../sql/statement-script.js';
 import { POLL_INTERVAL_MS, type PooledConnection } from '../pool/pooled-connection.js';
 import type { LockDatabase } from './lock-database.js';
-import { ResponseTimeout, pause, type WaitLimit } from '../internals/wait-limit.js';
+import { ResponseTimeout, pause, type WaitLimit } from '../internals/call-wait-limit.js';
 import { poolSizeOf } from '../internals/pool-inspection.js';
 import { listenToLogins } from '../internals/private-members.js';
 

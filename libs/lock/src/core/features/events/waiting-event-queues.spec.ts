@@ -1,7 +1,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { eventually } from 'test/support/eventually';
 import type { EventWait } from '../../call/call-spec.js';
-import { EventQueues, type Instruction } from './event-queues.js';
+import { EventQueues, type Instruction } from './waiting-event-queues.js';
 
 const BACKLOG = 2_000;
 const outage = new Error('down');

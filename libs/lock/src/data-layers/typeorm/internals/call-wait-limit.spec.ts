@@ -1,4 +1,4 @@
-import { WaitLimit } from './wait-limit.js';
+import { WaitLimit } from './call-wait-limit.js';
 
 describe('the remainder of a wait', () => {
   beforeEach(() => jest.useFakeTimers());
