@@ -44,18 +44,18 @@ function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[]
 }
 
 /**
- * For `clsTransactions()`. Each function makes a client's statements pass the guards, and returns an object that identifies the client and
- * all its copies.
+ * For `clsTransactions()`: the function, per kind of client, that makes the library's guards check the client's statements. Each function
+ * returns an object that identifies the client and all its copies.
  */
 export const GUARDS = { Prisma: guardPrisma, Drizzle: guardDrizzle, Knex: guardKnex, Kysely: guardKysely };
 
-/** The first whose method for raw SQL an object has is its client. */
+/** The clients that `clsTransactions()` recognizes. The order matters: an object counts as the first client whose `rawMethod` it has. */
 const KNOWN_CLIENTS: readonly KnownClient[] = [PRISMA, KYSELY, KNEX, DRIZZLE];
 
 export function knownClientOf(tx: unknown): KnownClient | undefined {
   const members = tx as Readonly<Record<string, unknown>> | undefined;
   const client = KNOWN_CLIENTS.find(({ rawMethod }) => typeof members?.[rawMethod] === 'function');
-  // Prisma 8 has an `execute` too.
+  // A client of Prisma 8 has an `execute` method too, and must not be mistaken for Drizzle. Its `contract` tells them apart.
   return client === DRIZZLE && 'contract' in Object(tx) ? undefined : client;
 }
 
@@ -63,7 +63,11 @@ export function isKnown(client: DatabaseClient | undefined): client is KnownClie
   return client !== undefined && 'route' in client;
 }
 
-/** @throws {LockConfigurationError} the client is unknown, and there is no `query`. */
+/**
+ * Chooses how `clsTransactions()` sends its SQL: with the user's option `query`, or else through a client that the library recognizes.
+ *
+ * @throws {LockConfigurationError} the client is unknown, and there is no `query`.
+ */
 export function clientOf(tx: unknown, query: RawQuery | undefined): DatabaseClient {
   if (query !== undefined) return { query, readCommitted: {} };
   const client = knownClientOf(tx);

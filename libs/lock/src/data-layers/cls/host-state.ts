@@ -9,9 +9,12 @@ import { PLAIN_WORDING } from '../../transactions/state/transaction-source.js';
 import type { Transaction } from '../../transactions/state/transaction.js';
 import { adapterOf, type TransactionHost } from './private-members.js';
 
-/** With the adapter for TypeORM, TypeORM's data layer manages the host's transactions. This is what that layer tells the host's patches. */
+/**
+ * What the patches of a `TransactionHost` need from TypeORM's data layer. If the host has the adapter for TypeORM, that data layer manages
+ * the host's transactions.
+ */
 export interface HostOwner {
-  /** What `tx` is outside a transaction. */
+  /** Returns the value that `txHost.tx` has outside a transaction. */
   fallback(): unknown;
   transactionOf(tx: object): Transaction | undefined;
 }
@@ -23,26 +26,35 @@ export class HostRecord extends LayerSource implements AmbientContext {
     handle: 'the tx of that transaction, such as txHost.tx',
     joining: 'txHost.tx, not the client itself',
   };
-  /** Which parts of the table in `patches.ts` it has got. */
+  /** Which of the two groups of patches in `patches.ts` have been applied to the host. */
   readonly patched = { context: false, transactions: false };
-  /** Set if its adapter is that for TypeORM. */
+  /** TypeORM's data layer, which manages the host's transactions. It is set only if the host has the adapter for TypeORM. */
   owner: HostOwner | undefined;
-  /** Set while the host's layer makes the host begin a transaction. It gets the `tx` that the adapter begins, and the host's setter. */
+  /**
+   * A callback that is set only while the data layer makes the host begin a locked call's transaction. It gets the new `tx`, and the
+   * function that sets `txHost.tx`.
+   */
   wanted: ((tx: unknown, setTx: (tx: unknown) => void) => void) | undefined;
-  /** The transaction of each `tx` whose queries pass the gate. */
+  /** Maps each `tx` whose queries the library intercepts to the library's state of that transaction. */
   readonly transactions = new WeakMap<object, Transaction>();
-  /** Whether its client's `route` returns a new `tx`. Then a savepoint for which the adapter makes none can get one. */
+  /**
+   * Whether the library intercepts the client's queries through a copy of the `tx`, as with Prisma. If so, a savepoint can get a copy of
+   * its own, even if the adapter makes no `tx` for the savepoint.
+   */
   routesCopy = false;
-  /** Those copies. */
+  /** The copy of the `tx` that `txHost.tx` returns inside each savepoint. It is filled only if {@link routesCopy} is true. */
   readonly nestedTxs = new WeakMap<Level, unknown>();
-  /** Set by `refuseLocksInside`, and works only while it has this reference. */
+  /**
+   * The hook with which `refuseLocksInside` detects a lock inside a transaction of a host that can't be patched. This field keeps the hook
+   * alive, because `addContext` holds it only weakly.
+   */
   unseen: AmbientContext | undefined;
 
   constructor(readonly host: TransactionHost) {
     super();
   }
 
-  /** The client itself, outside every transaction. */
+  /** The database client itself, which `txHost.tx` returns outside a transaction. */
   get fallback(): never {
     return adapterOf(this.host).getFallbackInstance();
   }
@@ -51,12 +63,15 @@ export class HostRecord extends LayerSource implements AmbientContext {
     return !this.host.isTransactionActive();
   }
 
-  /** The application is about to get the `tx` of this link. */
+  /** Remembers which transaction an intercepted `tx` belongs to. Call this before the application gets that `tx`. */
   recordTx({ isRouted, tx, transaction }: LayerLink): void {
     if (isRouted) this.transactions.set(tx, transaction);
   }
 
-  /** Whether the running code must not get this `tx` any more, because it was committed. Without a lock, that is the host's matter. */
+  /**
+   * Whether `txHost.tx` must stop returning this `tx`, because its transaction was committed. If no lock is involved, this is false, so the
+   * host behaves as it does without the library.
+   */
   isCommitted(tx: object): boolean {
     const transaction = this.transactions.get(tx) ?? this.owner?.transactionOf(tx);
     return transaction?.isCommitted === true && transaction.hasLateWorkRules();
@@ -65,7 +80,7 @@ export class HostRecord extends LayerSource implements AmbientContext {
   leave<T>(work: () => T): T {
     if (!this.host.isTransactionActive()) return work();
     let result: T | undefined;
-    // The host calls the function at once.
+    // `withoutTransaction()` calls its callback synchronously, so `result` is set before the `return` below.
     void this.host.withoutTransaction(() => {
       result = work();
       return Promise.resolve();

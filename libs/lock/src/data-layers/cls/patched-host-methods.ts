@@ -21,7 +21,9 @@ import {
 
 export type Begin = Adapter['wrapWithTransaction'];
 
-/** Runs a transaction of a host that `clsTransactions()` uses. Its commit waits for the work that has begun in it. */
+/**
+ * Runs a transaction of a `TransactionHost` that `clsTransactions()` uses. The commit waits for the work that has begun in the transaction.
+ */
 export function runFenceable(
   record: HostRecord,
   native: Begin,
@@ -44,10 +46,11 @@ export function runFenceable(
 }
 
 /**
- * Runs a transaction of any other host, and only records its begin and end. Its adapter may be for any store. Some run the work
- * again after a conflict, and some need it to be synchronous.
+ * Runs a transaction of a `TransactionHost` that `clsTransactions()` doesn't use, and only records the transaction's begin and end. The
+ * host's adapter may be for any kind of database. Some adapters run the callback again after a conflict, and some need a synchronous
+ * callback to stay synchronous.
  *
- * @param claim - see `claimNextTransaction`
+ * @param claim - takes the transaction over from the tracker of the database client, which sees it too: see `claimNextTransaction`
  */
 export function runObserved(
   record: HostRecord,
@@ -69,7 +72,8 @@ export function runObserved(
     void attempt?.transaction.end(false);
     attempt = new LayerLink(record, undefined, options?.isolationLevel);
     attempt.receive(tx as Handle);
-    // Only its client's statements show whether the database has stored it.
+    // The tracker of the database client ends this transaction, because only the client's statements show whether the database has
+    // committed it.
     if (watched !== undefined) {
       watched.transaction = attempt.transaction;
       attempt.rawLevels = watched.rawLevels;
@@ -87,7 +91,8 @@ export function runObserved(
     const outcome = native(options, run, receive);
     const ended = end(outcome);
     if (isPromise(outcome)) return ended;
-    // The caller gets the error from the thenable itself, such as that of Knex.
+    // The adapter has returned a thenable, as with Knex, and the caller gets any error from that. So `ended` must not report the error
+    // again as an unhandled rejection.
     ended.catch(() => undefined);
     return outcome;
   } catch (error) {
@@ -96,7 +101,11 @@ export function runObserved(
   }
 }
 
-/** On MariaDB and MySQL, returns a `tx` whose reads pass the snapshot of the running attempt. They wait in no queue. */
+/**
+ * On MariaDB and MySQL, returns a `tx` whose reads are checked for a snapshot that is older than a lock. The queries are not queued.
+ *
+ * @param attempt - returns the current attempt of the transaction, because an adapter may run the callback again
+ */
 function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | undefined): unknown {
   if (tx === undefined || record.layer?.traits?.isMysql !== true) return undefined;
   const gateNow = (): LayerLink['gate'] | undefined =>
@@ -112,7 +121,7 @@ function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | 
   return record.layer.route?.(tx as Handle, gate);
 }
 
-/** Runs a `@Transactional()` method or a call of `withTransaction()`, on the record's host or a copy of it. */
+/** Runs a `@Transactional()` method or a call of `withTransaction()`. `host` is the patched `TransactionHost`, or a copy of it. */
 export function runWithTransaction<T>(
   record: HostRecord,
   host: TransactionHost,
@@ -126,7 +135,8 @@ export function runWithTransaction<T>(
   const { transaction } = link;
   if (transaction.isEnding) return transaction.decided().then(() => host.withTransaction<T>(...request));
   if (transaction.refusesWrites()) return Promise.reject(transaction.refusal());
-  // In a transactional call, REQUIRED is a savepoint too: without the lock, it would be a transaction of its own.
+  // REQUIRED normally just uses the open transaction. In a call with `transaction: true`, it gets a savepoint, because without the lock it
+  // would be a transaction of its own, whose writes are undone if it throws.
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
@@ -138,21 +148,23 @@ export function runWithTransaction<T>(
   if (link.begunBy === 'lock' && optionsIn(request)?.timeout !== undefined) record.warnOnce(IGNORED_TIMEOUT);
   const canNest = link.isRouted && typeof adapterOf(host).wrapWithNestedTransaction === 'function';
   const tx = runAsInternal((): Handle => record.host.tx);
-  // Knex would make it wait for that savepoint, whose code may await it.
+  // If the application has a manual savepoint open, Knex would delay a new savepoint until that one ends, which may deadlock: the
+  // application may await this method first. So the library makes the savepoint itself then.
   const wouldWait = transaction.isUnderLock && hasUntrackedSavepoint(tx);
   if (propagation === 'REQUIRED' || !canNest || wouldWait)
     return transaction.inSavepoint(() => host.cls.run({ ifNested: 'inherit' }, work), natively);
   const options = request.slice(0, request.indexOf(work));
   return link.rootGate.nested({
     tx,
-    // The adapter gets its handle from the host, and gives the host the new one.
+    // The arguments of `begin` are unused, because the adapter reads the outer `tx` from the host, and stores the savepoint's `tx` there.
     begin: (_tx, callback) =>
       native(...options, () => {
         record.transactions.set(record.host.tx, transaction);
         return callback(undefined as never);
       }),
     work: (_inner, gate) => {
-      // Prisma's adapter passes the outer `tx` on, so the savepoint gets a copy of its own.
+      // Prisma's adapter reuses the outer `tx` in a savepoint. So the savepoint gets a copy of that `tx`, whose queries run in the
+      // savepoint.
       if (record.routesCopy)
         record.nestedTxs.set(transaction.level, record.layer?.route?.(link.rootHandle, gate));
       return work();
@@ -170,11 +182,14 @@ function optionsIn(request: readonly unknown[]): Parameters<Begin>[0] | null {
   return request.find((each) => typeof each === 'object');
 }
 
-/** The adapters ignore the level of a savepoint. Without the lock, this one would have been a transaction with that level. */
+/**
+ * Throws if a `@Transactional()` inside a locked call requests a stricter isolation level than the call's transaction has. Without the
+ * lock, it would have been a transaction with that level. Now it is a savepoint, whose level the adapters ignore.
+ */
 function checkIsolation(host: TransactionHost, link: LayerLink, request: readonly unknown[]): void {
   const given = optionsIn(request);
   const byDefault = adapterOf(host).defaultTxOptions?.['isolationLevel'];
-  // On MySQL and MariaDB, a locked call overrides the adapter's default.
+  // On MySQL and MariaDB, a transaction that a locked call has begun doesn't have the adapter's default isolation level.
   const isOverridden = link.begunBy === 'lock' && link.lockedFamily === 'mysql';
   const isDefaultWanted = /serializable/i.test(JSON.stringify(byDefault ?? ''));
   refuseStricterIsolation(

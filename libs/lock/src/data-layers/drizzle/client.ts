@@ -1,6 +1,6 @@
 /**
- * Describes Drizzle as a `KnownClient`, and wraps each `tx` so that its queries and savepoints pass the transaction's gate. Both
- * `clsTransactions()` and `drizzleTransactions()` use this.
+ * Describes Drizzle as a `KnownClient`, and wraps each `tx` so that its queries and savepoints pass the transaction's `QueryGate`, which
+ * decides when and whether they run. Both `clsTransactions()` and `drizzleTransactions()` use this.
  */
 import { type Method } from '../../utils/wrap-method.js';
 import { familyOf, type Prepared, type Query } from './private-members.js';
@@ -15,14 +15,15 @@ export const DRIZZLE: KnownClient = {
   query: send,
   readCommitted: { isolationLevel: 'read committed' },
   sendsGivenText: true,
-  // Only postgres.js 4 refuses, and only that driver has `identifier`.
+  // Only postgres.js 4 rejects a query on a `tx` whose transaction has ended. That driver is recognized by its member `identifier`.
   sendsAfterEnd: ({ session }: Drizzle) => !('identifier' in Object(session['client'])),
-  // postgres.js fails a transaction for each failed query, unless that was sent through a savepoint of its own.
+  // A nested locked call uses Drizzle's own savepoint, because postgres.js fails the whole transaction after a failed query, unless the
+  // query ran in a savepoint that the driver has made.
   nest: (tx: Drizzle, callback) => nest(tx, tx, callback as Work),
   familyOf,
   poolSize: ({ $client }: { $client?: Pool }) =>
     $client?.options?.max ?? (($client?.pool ?? $client)?.config?.connectionLimit || undefined),
-  // Without a pool, all transactions share the session of the client.
+  // Without a pool, a `tx` has the same session as the client, so its queries can't be told apart, and are not intercepted.
   route: (tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>) =>
     tx.session === client.session ? undefined : routeDrizzle(tx, client, gate),
   discard,
@@ -35,19 +36,25 @@ async function send(tx: { execute: (sql: string) => PromiseLike<unknown> }, sql:
   } catch (error) {
     if (!(error instanceof TypeError && error.message.includes('getSQL'))) throw error;
   }
-  // Without a cause, because the caller's error shows only the innermost message.
+  // This error has no `cause`, because the error that the caller finally gets shows only the innermost message.
   throw new Error(
     'transaction: true needs Drizzle 0.34 or later, whose execute() takes a text. Update drizzle-orm.',
   );
 }
 
-/** Only a client that a pool has lent has `release`, and will be replaced. */
+/**
+ * Closes the connection of a transaction, so that the pool replaces it. A connection without `release` comes from no pool, and stays open,
+ * because nothing would replace it.
+ */
 function discard({ session }: Drizzle): void {
   const client = session['client'] as { release?: unknown; end?(): unknown } | undefined;
   if (client?.release !== undefined) void client.end?.();
 }
 
-/** A pool of `pg` or postgres.js has `options`. One of `mysql2` has a `config`, or wraps a pool that has. */
+/**
+ * Where the drivers keep the size of their pool. A pool of `pg` or postgres.js has `options`. A pool of `mysql2` has a `config`, or wraps a
+ * `pool` that has one.
+ */
 interface Pool {
   readonly options?: { readonly max?: number };
   readonly config?: { readonly connectionLimit?: number };
@@ -57,16 +64,19 @@ interface Pool {
 export type Prepare = (query: Query, ...more: unknown[]) => Prepared;
 
 interface Session extends Record<string, unknown> {
-  /** Drizzle's own methods, once they are wrapped. */
+  /** The session's original methods, which are saved here before the library wraps them. */
   [NATIVE]?: Readonly<Record<string, unknown>>;
 }
 
 const NATIVE = Symbol('native methods');
 
-/** The methods of a session that every query passes. Some previews of 1.0 prepare `tx.query.…` with the second. */
+/**
+ * The methods of a Drizzle session that prepare queries. Every query passes one of them. Some previews of Drizzle 1.0 prepare `tx.query.…`
+ * with `prepareRelationalQuery`.
+ */
 export const PREPARE_METHODS = ['prepareQuery', 'prepareRelationalQuery'];
 
-/** The methods of a statement that send it, and return a promise. */
+/** The methods that execute a prepared statement of Drizzle, and return a promise. */
 export const SEND_METHODS = ['execute', 'all'] as readonly string[] as readonly 'execute'[];
 
 /** The methods of a session that write without showing their SQL. Only Drizzle's own driver for PostgreSQL has them. */
@@ -79,13 +89,19 @@ interface Drizzle {
   transaction: (work: Work, ...more: unknown[]) => Promise<unknown>;
 }
 
-/** Per routed handle: Drizzle's own `transaction`. In some previews of 1.0 it is bound to the handle, and not on its class. */
+/**
+ * The original `transaction()` of each `tx` that the library has wrapped. It is saved per `tx`, because in some previews of Drizzle 1.0 the
+ * method is bound to the `tx`, and is not on its class.
+ */
 const nativeTransactions = new WeakMap<Drizzle, Drizzle['transaction']>();
 
-/** Drizzle's own nested transaction. Most drivers would give it the same session, which could not tell its queries from others. */
+/**
+ * Runs Drizzle's original nested transaction with a session object of its own. Most drivers would reuse the outer session, and then the
+ * library could not tell the savepoint's queries from those of the outer transaction.
+ */
 function nest(tx: Drizzle, self: Drizzle, work: Work, ...more: unknown[]): Promise<unknown> {
   const { session } = self;
-  // It reads the session before its first `await`.
+  // The session needs replacing only during this call, because Drizzle reads it before its first `await`.
   self.session = Object.create(session) as Session;
   try {
     return (nativeTransactions.get(tx) ?? tx.transaction).call(self, work, ...more);
@@ -94,11 +110,15 @@ function nest(tx: Drizzle, self: Drizzle, work: Work, ...more: unknown[]): Promi
   }
 }
 
-/** The gate may choose another handle than the one that the application has copied. That handle then gets what the copy has changed. */
+/**
+ * Returns `chosen` with the properties in which `copy` differs from `original`. The application may query through a changed copy of a `tx`
+ * or session, while the library sends the query through another one, such as that of the newest savepoint. The application's changes must
+ * still apply.
+ */
 function withChangesOf<T extends object>(copy: T | undefined, original: T, chosen: T): T {
   if (copy === undefined || copy === original) return chosen;
   const changes: Partial<T> = {};
-  // The connection is always that of the chosen handle.
+  // `client` is not copied, because the query must use the connection of `chosen`.
   for (const name in copy)
     if (name !== 'client' && typeof copy[name] !== 'function' && copy[name] !== original[name])
       changes[name] = copy[name];
@@ -152,7 +172,10 @@ export function parametersOf({ params = [] }: Query, values: unknown): readonly 
   });
 }
 
-/** Returns a replacement for the method `name` of a `tx`'s session. The statements that the replacement prepares pass the gate. */
+/**
+ * Returns a replacement for `prepareQuery`, or a similar method, of a `tx`'s session. The statements that it prepares are executed through
+ * the `QueryGate`, which decides when and whether they run.
+ */
 export function routePrepare(
   name: string,
   tx: Drizzle,

@@ -39,7 +39,10 @@ export function guardedBeginOf(session: Session): Begin {
   return beginOn(session);
 }
 
-/** Drizzle gets a view of the pool that shows which client it takes. A wrapper of `release` would break proxies of that client. */
+/**
+ * Begins a transaction on a pool of `pg`, and listens for the errors of its connection. To learn which connection Drizzle takes, this gives
+ * Drizzle a proxy of the pool. It doesn't wrap the connection's `release`, because that would break proxies of the connection.
+ */
 async function beginOnPg<T>(
   session: Session,
   beginOn: (session: Session) => Begin,
@@ -53,7 +56,7 @@ async function beginOnPg<T>(
     client.on?.('error', ignore);
     return client;
   };
-  // `pool.query()` connects with a callback.
+  // A `connect()` with a callback comes from `pool.query()`, and is passed on unchanged.
   const connect: PgPool['connect'] = (...args) =>
     args.length > 0 ? pool.connect(...args) : connectGuarded(pool).then(listenTo);
   const get = (_pool: PgPool, name: string | symbol): unknown =>
@@ -62,25 +65,31 @@ async function beginOnPg<T>(
   try {
     return await beginOn(view)((tx) => {
       seen.hasBegun = true;
-      // Drizzle knows a pool by its class. If it has missed this one, all transactions share the session.
+      // Drizzle recognizes a pool by its class. If it has not recognized this pool, the `tx` has no connection of its own, so the call
+      // fails.
       if (tx.session === view) return Promise.reject(missingPoolError());
-      // A tracer may have bound `transaction` to the session, so that the view is unused.
+      // If a tracing library has bound `transaction` to the original session, the proxy of the pool was not used. The connection is then
+      // taken from the `tx`.
       if (seen.client === undefined) listenTo(tx.session.client as PgClient);
       return work(tx);
     }, config);
   } finally {
-    // Drizzle 1.0.0-rc.6 has released the client itself, so this throws. An application's wrapper of `release` may reject instead.
+    // After a failed BEGIN, releases the connection as broken. Errors are ignored: Drizzle 1.0.0-rc.6 has released it already, so `release`
+    // throws, and an application's wrapper of `release` may reject.
     if (seen.hasBegun === undefined) Promise.try(() => seen.client?.release(true)).catch(ignore);
     seen.client?.off?.('error', ignore);
   }
 }
 
-/** The next query reports the error. */
+/** A listener that keeps a connection's `error` event from crashing the process. The next query on the connection reports the error. */
 function ignore(): void {
   return undefined;
 }
 
-/** Per pool: the number of the library's transactions that wait for a client. While there are none, the pool has no listener. */
+/**
+ * For each pool, the number of the library's transactions that wait for a connection. The library listens for the pool's `acquire` event
+ * only while that number is above 0.
+ */
 const waiting = new WeakMap<PgPool, number>();
 
 async function connectGuarded(pool: PgPool): Promise<PgClient> {
@@ -97,14 +106,21 @@ async function connectGuarded(pool: PgPool): Promise<PgClient> {
   }
 }
 
-/** `pg` hands a client over while it reads that client's messages. The next one may end it, before `connect()` has resolved. */
+/**
+ * Ignores a connection's `error` event for a moment after the pool has handed it out. `pg` may hand a connection out while it is still
+ * reading the server's messages, and the next message may end the connection before `connect()` has resolved.
+ */
 function guardHandOver(client: PgClient): void {
   client.on?.('error', ignore);
-  // By then those messages are read. Later errors belong to the client's user.
+  // By the next microtask, `pg` has read the messages that had arrived. Later errors are left to the code that has got the connection.
   void Promise.resolve().then(() => client.off?.('error', ignore));
 }
 
-/** postgres.js rejects as soon as the connection closes, while the callback still runs. A late read has no `Ending` to see to that. */
+/**
+ * Begins a transaction on postgres.js, whose callback never settles once the connection has closed. The driver rejects as soon as the
+ * connection closes, while the callback still runs, and would crash on sending its ROLLBACK afterwards. This is needed here because the
+ * read-only transaction of a read that outlives a rollback has no `Ending` object to prevent that.
+ */
 function beginOnPostgresJs<T>(begin: Begin, work: Work<T>, config?: Config): Promise<T> {
   let isClosed = false;
   const hangIfClosed = (): Promise<void> | undefined => (isClosed ? new Promise(() => undefined) : undefined);

@@ -5,7 +5,7 @@ import { isInsideLock } from '../../transactions/state/transaction.js';
 import { moveStatements } from './patches.js';
 import { entityKindOf, type Database, type Session } from './private-members.js';
 
-/** Per replica. */
+/** Maps the session of each read replica to the session of its primary. */
 const primaries = processGlobal('drizzle-primaries', () => new WeakMap<Session, Session>());
 
 export function readDrizzleFromPrimary({ session: primary }: Database, replicas: readonly Database[]): void {
@@ -22,9 +22,12 @@ export function readDrizzleFromPrimary({ session: primary }: Database, replicas:
   }
 }
 
-/** A statement without a `cacheConfig` neither reads nor fills the cache. A write still clears it. */
+/**
+ * Makes queries inside a lock bypass Drizzle's cache, by hiding their `cacheConfig`. A statement without one neither reads nor fills the
+ * cache, but a write still invalidates the cache.
+ */
 function bypassCache(session: Session): void {
-  // A driver for SQLite may throw at an empty statement.
+  // Returns early if the client has no cache, because a driver for SQLite may throw at the empty statement that is prepared below.
   if ((entityKindOf(Reflect.get(session, 'cache')) ?? 'NoopCache') === 'NoopCache') return;
   const ofStatements = Object.getPrototypeOf(session.prepareQuery({ sql: '', params: [] })) as object;
   if (!isFirstPatch(ofStatements, 'cache')) return;

@@ -57,26 +57,29 @@ export const DRIZZLE_WATCH: ClientWatch = {
 };
 
 /**
- * A statement's property for the session that has prepared it, and a session's for its transaction. A `WeakMap` would slow down every
- * query.
+ * The keys of two hidden properties. `ORIGIN` holds the session that has prepared a statement, and `OWN` holds the transaction of a
+ * session. They are properties because a `WeakMap` would slow down every query.
  */
 const ORIGIN = Symbol.for('nestjs-distributed-lock:session');
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
 interface Statement extends OpenStatement {
-  /** Some drivers for MySQL have only this. */
+  /** The statement's SQL. Some drivers for MySQL have this instead of `query`. */
   readonly queryString?: string;
   [ORIGIN]?: Session & { [OWN]?: ObservedTransaction };
 }
 
-/** Per dialect. A client shares its dialect with the sessions of its transactions, which don't show the pool. */
+/**
+ * The pool and the Drizzle client that belong to each dialect object. The session of a transaction doesn't show the pool, but it shares the
+ * dialect object with its client.
+ */
 const { pools, roots } = processGlobal('drizzle', () => ({
   pools: new WeakMap<object, object>(),
   roots: new WeakMap<object, Database>(),
 }));
 
 function track(tx: Database, root: Database, own: ObservedTransaction): Database {
-  // Without a pool, all transactions share the session of the client.
+  // Without a pool, the `tx` has the client's own session, which must not be marked as belonging to one transaction.
   if (tx.session === root.session || own.family === undefined) return tx;
   Reflect.set(Object(tx.session) as object, OWN, own);
   wrapMethod(tx, 'transaction', (begin, [work, ...more]: [Work]) =>
@@ -86,13 +89,14 @@ function track(tx: Database, root: Database, own: ObservedTransaction): Database
 }
 
 /**
- * Makes the statements of a Drizzle client pass the guards. Returns an object that identifies the client and all its copies. Call this
- * before `patchQueries`, whose patch must run first for a statement that joins a transaction.
+ * Makes the library's guards check each statement of a Drizzle client. Returns an object that identifies the client and all its copies.
+ * Call this before `patchQueries`: that patch must be the outer one, so that a statement is moved into a locked call's transaction before
+ * it is checked.
  */
 export function guardDrizzle(client: object): object | undefined {
   const root = rootOf(client);
   sendLazyQueriesOutside();
-  // The queries of SQLite may be synchronous, and a refusal is a promise.
+  // A client of SQLite, which has `resultKind`, is not guarded: its queries may be synchronous, and the guards reject through a promise.
   if (root === undefined || 'resultKind' in root) return undefined;
   const { session } = root;
   const ofSessions = session.constructor.prototype as object;
@@ -103,7 +107,8 @@ export function guardDrizzle(client: object): object | undefined {
   for (const method of SEND_METHODS) {
     guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
-      // A query through the pool could wait for the connection of the statement's own transaction.
+      // The guards may send a query of their own only for a statement outside a transaction. Inside one, a query through the pool could
+      // wait for the very connection that the transaction holds.
       const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
       return {
         statement: self.queryString ?? self.query.sql,
@@ -128,11 +133,15 @@ function recordOrigins(ofSessions: object): void {
   });
 }
 
-/** Two clients may share a pool, and a copy of a session may have another. */
+/**
+ * Whether a statement was prepared by the client with this session, or by one of its transactions. Both the dialect and the pool are
+ * compared, because two clients may share a pool, and a copy of a session may have another pool.
+ */
 function comesFrom(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
   const origin = statement[ORIGIN];
   if (!isPool(pool)) return false;
-  // It is older than the patch. In Drizzle 1.0, only its logger shows where it comes from.
+  // A statement without an origin was prepared before the session was patched. It is matched by its logger and its pool. In Drizzle 1.0, it
+  // shows only the logger.
   if (origin === undefined)
     return statement.logger === logger && ((statement as Partial<Statement>).client ?? pool) === pool;
   return origin.dialect === dialect && (isPool(origin.client) ? origin.client : pools.get(dialect)) === pool;

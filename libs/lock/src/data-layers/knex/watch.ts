@@ -5,7 +5,7 @@
  * | ------------------------------- | ---------------------------------- | ------------------------------------ |
  * | the class of its dialect client | `query`                            | each statement passes the guards     |
  * | its context                     | `transaction` and `withUserParams` | a lock inside lasts until the commit |
- * | a `tx` without a callback       | `commit`                           | Knex would hide a refusal of that    |
+ * | a `tx` without a callback       | `commit`                           | Knex would hide a rejected COMMIT    |
  */
 import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
@@ -36,12 +36,12 @@ export const KNEX_WATCH: ClientWatch = {
     typeof (tx as unknown) === 'function' && tx.isTransaction === true && !tx.isCompleted?.(),
 };
 
-/** By their connections, because each savepoint has a client of its own. */
+/** The tracked transaction of each connection. The key is the connection, because each savepoint has a Knex client of its own. */
 const byConnection = processGlobal('knex', () => new WeakMap<object, ObservedTransaction>());
 
 /**
- * Makes the statements of a Knex instance pass the guards. Returns an object that identifies the instance and all its copies. The options
- * can't serve as that object, because `withUserParams()` copies them.
+ * Makes the library's guards check each statement of a Knex instance. Returns the instance's logger, which identifies the instance and all
+ * its copies. The options can't serve for that, because `withUserParams()` copies them.
  */
 export function guardKnex(knex: object): object {
   const { client } = knex as Knex;
@@ -59,12 +59,13 @@ export function trackKnex(given: object, isolation?: unknown): ObservedTransacti
   const tx = given as Knex;
   const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
   const own = new ObservedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
-  // Each of its statements requests the connection too, and gets it later.
+  // Registers the transaction's connection. That happens before its first statement is sent, because each statement requests the connection
+  // too, and gets it later than this call.
   tx.client
     .acquireConnection()
     .then((connection) => byConnection.set(connection as object, own))
     .catch(() => undefined);
-  // Also those of streams.
+  // Records the transaction's reads through the `query` event, which also reports the queries of streams.
   tx.on('query', ({ sql }) => own.noteRead(sql));
   return own;
 }
@@ -83,7 +84,7 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
         const ending = (commit(...values) as Promise<unknown>).then((response) =>
           own.deferredError ? Promise.reject(own.deferredError) : response,
         );
-        // It never rejects in Knex, so callers may not await it.
+        // Prevents an unhandled rejection. Knex's own `commit()` never rejects, so an application may not await it.
         ending.catch(() => undefined);
         return ending;
       });
@@ -97,7 +98,7 @@ function watchTransactions({ context }: Knex, transactions: ClientTransactions):
   });
 }
 
-/** A savepoint names its transaction. */
+/** For the `tx` of a savepoint, returns the `tx` of its outermost transaction. Any other value is returned as it is. */
 function outermostOf(arg: unknown): unknown {
   const isSavepoint = typeof arg === 'function' && Object.hasOwn(arg, 'parentTransaction');
   return isSavepoint ? outermostOf(Reflect.get(arg, 'parentTransaction')) : arg;

@@ -1,6 +1,6 @@
 /**
- * Describes Kysely as a `KnownClient`, and wraps each `tx` so that its queries pass the transaction's gate. Both `clsTransactions()` and
- * the data layer for MikroORM 7 use this.
+ * Describes Kysely as a `KnownClient`, and wraps each `tx` so that its queries pass the transaction's `QueryGate`, which decides when and
+ * whether they run. Both `clsTransactions()` and the data layer for MikroORM 7 use this.
  */
 import { withText, type ClientGate, type KnownClient } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
@@ -9,7 +9,7 @@ import type { SqlFamily } from '../../sql/sql-text-analysis.js';
 export const KYSELY: KnownClient = {
   name: 'Kysely',
   rawMethod: 'executeQuery',
-  // Plugins may change the rows in any way.
+  // The library's own statements bypass the application's plugins, which may change the returned rows in any way.
   query: (tx: { withoutPlugins(): { executeQuery: (query: object) => Promise<unknown> } }, sql) =>
     tx.withoutPlugins().executeQuery(rawQueryOf(sql)),
   readCommitted: { isolationLevel: 'read committed' },
@@ -26,7 +26,10 @@ export function rawQueryOf(sql: string): object {
   return { sql, parameters: [], query: { kind: 'RawNode' }, queryId: { queryId: 'fence' } };
 }
 
-/** Each of the other dialects has only one of these two features. */
+/**
+ * Tells the kind of database from two features of Kysely's adapter. PostgreSQL has both, and MySQL has neither. Each of the other dialects
+ * has exactly one, and gives undefined.
+ */
 export function familyOf({ adapter }: Executor): SqlFamily | undefined {
   if (adapter.supportsReturning !== adapter.supportsTransactionalDdl) return undefined;
   return adapter.supportsReturning === true ? 'postgres' : 'mysql';
@@ -53,7 +56,7 @@ const COMMANDS = {
   releaseSavepoint: 'RELEASE SAVEPOINT',
 } as const;
 
-/** The methods that copy a transaction. A copy of one of `startTransaction()` has a new executor. */
+/** The methods that return a copy of a transaction. If the transaction comes from `startTransaction()`, the copy has a new executor. */
 const COPIES = [
   'withPlugin',
   'withoutPlugins',
@@ -64,7 +67,7 @@ const COPIES = [
   '$omitTables',
 ] as const;
 
-/** Query builders copy the executor for a plugin of their own. */
+/** The methods that return a copy of an executor. A query builder calls them when it gets a plugin of its own. */
 const EXECUTOR_COPIES = ['withPlugin', 'withPlugins', 'withPluginAtFront', 'withoutPlugins'];
 
 type Command = (name?: string) => { execute(): Promise<unknown> };
@@ -81,11 +84,11 @@ export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
 export interface QueryInterceptor {
   readonly purpose: 'watch' | 'gate';
   query(send: (query: object) => Promise<unknown>, query: Query, by: Executor, more: unknown[]): unknown;
-  /** Gives the text of a stream. */
+  /** Gets the SQL of a streamed query, and returns the SQL to send. */
   admit(sql: string): string | Promise<string>;
-  /** Those of {@link COMMANDS}, which go past the executor. */
+  /** Intercepts a commit, a rollback or a savepoint statement ({@link COMMANDS}). Kysely sends these without its executor. */
   command(statement: string, send: () => Promise<Kysely | undefined>): Promise<unknown>;
-  /** Called before a begin on the same connection. */
+  /** Called before `startTransaction()` on the `tx`, which would send a BEGIN on the same connection. */
   beforeBegin?(): void;
 }
 
@@ -107,7 +110,7 @@ export function interceptKysely(tx: Kysely, interceptor: QueryInterceptor): Kyse
 }
 
 function interceptExecutor(executor: Executor, interceptor: QueryInterceptor): Executor {
-  // A copy of a transaction may keep its executor.
+  // Each executor is patched only once, because a copy of a transaction may share the executor of the original.
   if (!isFirstPatch(executor, interceptor.purpose)) return executor;
   wrapMethod(executor, 'executeQuery', (send, [query, ...more]: [Query]) =>
     interceptor.query((given) => send(given, ...more) as Promise<unknown>, query, executor, more),

@@ -1,5 +1,5 @@
 /**
- * What the library wraps in Kysely, whose plugins can't tell a transaction. A patch is never removed.
+ * What the library wraps in Kysely, whose plugins can't see which transaction a query is in. A patch is never removed.
  *
  * | where                                    | what                                            | why                                  |
  * | ---------------------------------------- | ----------------------------------------------- | ------------------------------------ |
@@ -26,7 +26,10 @@ import {
   type QueryInterceptor,
 } from './client.js';
 
-/** An executor's transaction travels with the query, because that of a manual one passes it on to another executor. */
+/**
+ * The key of a hidden property that holds the transaction of a query. It is on the query, because the executor of a `startTransaction()`
+ * passes its queries on to another executor.
+ */
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
 interface Query {
@@ -49,7 +52,9 @@ export const KYSELY_WATCH: ClientWatch = {
     !tx['isRolledBack'],
 };
 
-/** Makes the statements of a Kysely instance pass the guards. Returns an object that identifies the instance and all its copies. */
+/**
+ * Makes the library's guards check each statement of a Kysely instance. Returns an object that identifies the instance and all its copies.
+ */
 export function guardKysely(client: object): object {
   const executor = (client as Kysely).getExecutor();
   guardClass(executor, 'executeQuery', (self: Executor, [query]: [Query], send) => ({
@@ -77,9 +82,12 @@ export function trackKysely(tx: object, isolation?: unknown, showsReads = false)
   return own;
 }
 
-/** By class, because each copy of a client makes its builders itself. */
+/**
+ * Tracks the transactions that the application begins. It patches the classes of the transaction builders, because each copy of a client
+ * creates builders of its own.
+ */
 function watchTransactions(client: Kysely): void {
-  // A spy on the client must not see these calls.
+  // The sample builders below are created with the methods of the class, so that a test's spy on the client doesn't record those calls.
   const methods = ownerOf(Reflect.getPrototypeOf(client), 'transaction') as Kysely;
   ClientTransactions.watch(methods, (transactions) => {
     const ofBuilders = Object.getPrototypeOf(methods.transaction.call(client)) as object;
@@ -94,7 +102,8 @@ function watchTransactions(client: Kysely): void {
     wrapMethod(ofBuilders, 'execute', (begin, args, self) =>
       transactions.run(begin, args, (tx: object) => trackKysely(tx, levels.get(self))),
     );
-    // A manual one keeps no lock. MikroORM's own client has the same classes, and tracks its transactions itself.
+    // A transaction from `startTransaction()` is tracked, but keeps no lock until its commit. Only watched clients count, because
+    // MikroORM's internal client has the same classes, and MikroORM's patches track its transactions.
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;
@@ -105,5 +114,5 @@ function watchTransactions(client: Kysely): void {
   watchedAdapters.add(client.getExecutor().adapter);
 }
 
-/** One per watched client, and shared by its copies. */
+/** The dialect adapter of each Kysely client that the library watches. A client's copies share its adapter. */
 const watchedAdapters = processGlobal('kysely', () => new WeakSet<object>());

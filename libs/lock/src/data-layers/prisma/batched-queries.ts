@@ -1,8 +1,9 @@
 /**
  * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `lazy-query-reruns.ts`.
  *
- * A query remembers its first result, also after a rollback. Prisma sends it again only for a handle of the kind `batch`. So a repeat
- * gets a {@link Repeat} as its handle, and the layer replaces that before Prisma or an extension reads it.
+ * A query of Prisma remembers its first result, even after a rollback. Prisma sends it again only if it is given a transaction object of
+ * the kind `batch`. So to repeat a query, the library gives it a fake one, a {@link Repeat}. The data layer replaces that with the real
+ * transaction before Prisma or an extension reads it.
  */
 import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
 import type { Level } from '../../transactions/state/transaction-level.js';
@@ -10,24 +11,32 @@ import { QueryRuns, type QueryRun } from './lazy-query-reruns.js';
 import type { Handle, LazyQuery, Request } from './private-members.js';
 
 interface Repeat extends Handle {
-  /** Prisma calls its `then` when an extension moves the query on. */
+  /**
+   * A resolved promise in place of the one that Prisma's own batches have. Prisma calls its `then` when an extension passes the query on.
+   */
   readonly lock: Promise<void>;
-  /** Undefined outside a transaction. */
+  /** The real transaction or savepoint in which the repeated query runs. Undefined if it runs outside a transaction. */
   readonly standsFor: Handle | undefined;
   readonly isJoined: boolean;
 }
 
 export class BatchedQueries {
   private readonly runs = new WeakMap<LazyQuery, QueryRuns>();
-  /** Where each request under a lock has run, by the promise of its result. Its query may come into a batch later. */
+  /**
+   * The transaction or savepoint in which each request under a lock has run, by the promise of the request's result. It is needed if the
+   * same query is later put into a `$transaction([...])`.
+   */
   private readonly levels = new WeakMap<PromiseLike<unknown>, Level>();
-  /** The savepoints that have started a query, and have not got a request for it. */
+  /**
+   * The savepoints in which a query was started, but for which Prisma has made no request yet. If none comes, Prisma has reused an earlier
+   * result of the query.
+   */
   private readonly unused = new WeakSet<Handle>();
 
-  /** @param joined - gives the handle of the transaction that the running code joins */
+  /** @param joined - returns Prisma's object for the transaction in which the running code's queries must run, if there is one */
   constructor(private readonly joined: () => Handle | undefined) {}
 
-  /** Takes each request, and returns it with its real handle. */
+  /** Called with each request of Prisma. If the request has the fake transaction of a repeated query, returns it with the real one. */
   receive(request: Request): Request {
     const handle = request.transaction;
     if (handle === undefined) return request;
@@ -37,7 +46,7 @@ export class BatchedQueries {
       : request;
   }
 
-  /** Records the level in which a request runs, and returns `result`. */
+  /** Records the transaction or savepoint in which a request runs, if that has a lock. Returns `result`. */
   recordResult(handle: Handle | undefined, result: Promise<unknown>): Promise<unknown> {
     const level = levelIn(handle);
     if (level !== undefined) this.levels.set(result, level);
@@ -54,7 +63,10 @@ export class BatchedQueries {
     return results;
   }
 
-  /** If the query was awaited before, Prisma returns its result without a request. */
+  /**
+   * Starts a query that appears in a `$transaction([...])` for the first time, and finds out where it has run. If the query was awaited
+   * before, Prisma makes no request, and returns the earlier result.
+   */
   private async firstRun(query: LazyQuery, savepoint: Handle): Promise<QueryRun> {
     this.unused.add(savepoint);
     const result = Promise.resolve(sendIn(savepoint, query));
@@ -63,10 +75,14 @@ export class BatchedQueries {
     return { result, level: wasAwaited ? this.levels.get(result) : handleRegistry.get(savepoint)?.savepoint };
   }
 
-  /** Makes later `await`s of the query follow the rules, too. */
+  /**
+   * Starts tracking the runs of a query that was in a `$transaction([...])`. It replaces the query's `then`, `catch` and `finally`, so that
+   * a later `await` runs the query again if the batch was rolled back (`lazy-query-reruns.ts`).
+   */
   private adopt(query: LazyQuery, first: QueryRun): QueryRuns {
     const runs = new QueryRuns(first);
-    // Without that method it is an application's wrapper, whose repeat would await itself.
+    // A query without `requestTransaction` is an application's wrapper. It is left unchanged, because repeating it would make it await
+    // itself.
     if (query.requestTransaction === undefined) return runs;
     const runAlone = (): QueryRun => {
       const handle = this.joined();
@@ -92,7 +108,9 @@ function isRepeat(handle: Handle): handle is Repeat {
   return 'standsFor' in handle;
 }
 
-/** The level of the running code in a transaction with locks. */
+/**
+ * Returns the transaction or savepoint in which the running code's query on this `handle` runs. Undefined if the transaction has no lock.
+ */
 function levelIn(handle: Handle | undefined): Level | undefined {
   const target = handle && handleRegistry.get(handle);
   return target?.transaction.hasLocks === true ? levelOf(target) : undefined;

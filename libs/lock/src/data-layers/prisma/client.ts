@@ -1,5 +1,6 @@
 /**
- * Describes Prisma as a `KnownClient` for `clsTransactions()`, and makes a proxy of each `tx` whose queries pass the transaction's gate.
+ * Describes Prisma as a `KnownClient` for `clsTransactions()`. It makes a proxy of each `tx`, whose queries pass the transaction's
+ * `QueryGate`, which decides when and whether they run.
  */
 import { familyOf } from './private-members.js';
 import type { Effects, Statement } from '../../contracts/data-layer.js';
@@ -15,7 +16,8 @@ export const PRISMA: KnownClient = {
   waitOption: 'maxWait',
   sendsGivenText: false,
   routesCopy: true,
-  // It sends parallel queries as one list. After a failed one, it resolves the rest without running them.
+  // A transaction's queries must run one at a time, because Prisma sends parallel queries as one list. After a failed query, it resolves
+  // the rest of the list without running them.
   needsOrder: true,
   familyOf,
   poolSize,
@@ -24,7 +26,7 @@ export const PRISMA: KnownClient = {
   privateMembers: ['_activeProvider', '_originalClient._executeRequest'],
 };
 
-/** Only the adapter for `pg` shows the options of its pool. */
+/** Returns the size of the client's pool. It is known only with the adapter for `pg`, because no other shows the options of its pool. */
 function poolSize(client: {
   _engineConfig?: { adapter?: { adapterName?: string; config?: { max?: number } } };
 }): number | undefined {
@@ -39,18 +41,23 @@ const DEFAULT_POOL_SIZE = 10;
 type Members = Record<string | symbol, unknown>;
 type Work = (tx: Members) => Promise<unknown>;
 
-/** Per operation of Prisma: runs it in a batch, which has another `tx`. */
+/** For each wrapped lazy query, a function that runs the query inside a `$transaction([...])`, on the `tx` of that batch. */
 const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
 
-/** Returns a proxy, and changes nothing in Prisma's own objects. Prisma shows no SQL for a model, so the gate gets the effects. */
+/**
+ * Returns a proxy of a `tx` whose queries pass the `QueryGate`. Prisma's own objects stay unchanged. Prisma shows no SQL for an operation
+ * on a model, so the gate is told which models the operation reads and writes.
+ */
 function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>): Members {
-  /** An operation runs when it is awaited. Until then, calls such as `.author()` can refine it. */
+  /**
+   * Wraps a lazy query of Prisma so that it passes the `QueryGate` when it is awaited. Until then, calls such as `.author()` can refine it.
+   */
   const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx);
     if (!isOperation(own) || starts.has(own)) return own;
     const runs = new QueryRuns();
     let hasSentOwn = false;
-    // Prisma's own object would repeat its first result.
+    // Each run after the first builds a new query, because Prisma's query object would only return its first result again.
     const send = (): Promise<unknown> => {
       const query = hasSentOwn ? operation(tx) : own;
       hasSentOwn = true;
@@ -70,9 +77,9 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
   };
   const nest = ([given, ...more]: unknown[]): Promise<unknown> => {
     const strays = Array.isArray(given) ? given.filter((each) => !isOperation(each)) : [];
-    // Prisma fails with its own error.
+    // If the array contains anything but Prisma's queries, those elements go to Prisma, so that it throws its usual error.
     if (strays.length > 0) return call(tx, '$transaction', [strays]) as Promise<unknown>;
-    // The caller may change its array before the savepoint has begun.
+    // The array is copied, because the caller may change it before the savepoint has begun.
     const batch = Array.isArray(given) ? [...(given as object[])] : undefined;
     const work = (on: Members, level?: Undoable): Promise<unknown> =>
       batch === undefined ? (given as Work)(on) : inOrder(batch, on, level);
@@ -86,7 +93,10 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
       outside: () => begin(client, work),
     });
   };
-  /** The methods of `$extends` send their queries through `this`, or through its `$parent`. */
+  /**
+   * Wraps a model, such as `tx.user`. The wrapper also serves as `this`, and wraps `$parent`, because model methods from `$extends` send
+   * their queries through those two.
+   */
   const routeModel = (name: string, model: Members): Members => {
     const methods = wrapMethods(model, (action, args, self) =>
       lazy(effectsOf(name, action), (on) =>
@@ -114,7 +124,11 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
   return routed;
 }
 
-/** @param level - the batch's savepoint. A batch without one is rolled back only by its own error. */
+/**
+ * Runs the queries of a `$transaction([...])` one after the other.
+ *
+ * @param level - the savepoint of the batch. Without one, the batch counts as rolled back only if one of its queries fails.
+ */
 async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
   const own = { isUndone: false };
   const results: unknown[] = [];
@@ -141,7 +155,7 @@ export function effectsOf(model: string, action: string): Effects {
   return { reads: action.endsWith('Many') ? [] : [model], writes: 'unknown' };
 }
 
-/** The text of a string, a template or `Prisma.sql`. */
+/** Returns the SQL of a raw query, which may be given as a string, a template or a `Prisma.sql`. */
 function rawSql(query: unknown): string {
   if (typeof query === 'string') return query;
   return Array.isArray(query)

@@ -10,20 +10,20 @@
  * | has served a batch, and was then rolled back | runs it again    | runs it again    |
  * | has failed in a batch                        | gets that error  | runs it again    |
  *
- * The last row is for code that awaits the queries of a failed batch to find the bad one. On PostgreSQL, a second failure would end its
- * call.
+ * The last row is for code that awaits the queries of a failed batch to find the bad one. If that query ran and failed again, PostgreSQL
+ * would abort the transaction of the locked call.
  */
 import type { Undoable } from '../../contracts/internal/database-client.js';
 
 export interface QueryRun {
   readonly result: Promise<unknown>;
-  /** The transaction or savepoint in which it has run. Undefined if the library knows of none. */
+  /** The transaction or savepoint in which the query has run. Undefined if the library knows of none. */
   readonly level: Undoable | undefined;
 }
 
-/** The runs of one query. */
+/** Remembers the last run of one lazy query, and decides whether an `await` or a `$transaction([...])` must run the query again. */
 export class QueryRuns {
-  /** The savepoint of the newest batch that the last run has served. */
+  /** The savepoint of the latest `$transaction([...])` that has used the result of the query's last run. */
   private batch: Undoable | undefined;
 
   private failed: QueryRun | undefined;

@@ -26,12 +26,16 @@ export type Patches = Pick<
   '_request' | '_executeRequest' | '_transactionWithCallback' | '_transactionWithArray' | '$disconnect'
 >;
 
-/** Each gets the client, extended client or `tx` on which its method was called. */
+/** The replacements for Prisma's methods. Each first gets the client, extended client or `tx` on which the method was called. */
 type Wrappers = {
   readonly [Name in keyof Patches]: (self: Client, ...args: Parameters<Patches[Name]>) => Promise<unknown>;
 };
 
-/** @returns the methods that were replaced. */
+/**
+ * Replaces methods of a Prisma client with the given wrappers.
+ *
+ * @returns the original methods.
+ */
 export function patchPrisma(root: Client, wrappers: Wrappers): Patches {
   const names = Object.keys(wrappers) as (keyof Patches)[];
   const native = Object.fromEntries(names.map((name) => [name, root[name]])) as Patches;

@@ -4,13 +4,14 @@ import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
 /**
- * Patches a client that has `@prisma/extension-read-replicas`. That extension sends no query of a transaction to a replica. So inside a
- * lock, that extension alone is told that the query has a transaction.
+ * Sends reads inside a lock to the primary, if the client has `@prisma/extension-read-replicas`. That extension never sends a query of a
+ * transaction to a replica. So inside a lock, the extension is told that the query has a transaction. Other extensions see no change.
  */
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
-    // That is the client which the extension has extended.
+    // `$primary()` returns the client as it was before the replica extension. The number of that client's query callbacks is thus the index
+    // of the replica extension's callback.
     const before =
       isInsideLock() && self._extensions?.getAllClientExtensions?.()?.$primary?.call(self)._extensions;
     if (!before) return send(...args);

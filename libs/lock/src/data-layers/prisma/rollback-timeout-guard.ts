@@ -17,7 +17,10 @@ interface Factory {
   connect(): Promise<object>;
 }
 
-/** Does nothing for another adapter, or for an application's wrapper that only passes calls on to `PrismaPg`. */
+/**
+ * Makes Prisma's adapter for `pg` close a connection whose ROLLBACK has timed out. Does nothing for another adapter, or for an
+ * application's wrapper that only passes calls on to `PrismaPg`.
+ */
 export function guardRollbacks(client: { readonly _engineConfig?: { readonly adapter?: Factory } }): void {
   const factory = client._engineConfig?.adapter;
   if (factory?.adapterName === '@prisma/adapter-pg' && Object.hasOwn(factory, 'externalPool'))
@@ -25,8 +28,9 @@ export function guardRollbacks(client: { readonly _engineConfig?: { readonly ada
 }
 
 /**
- * The adapter's class is not exported, and Prisma may have made its adapter already. So `PrismaPg` has to make another one, around a
- * stand-in for the pool. No code of a subclass runs, because that could open a connection.
+ * Patches `startTransaction` on the class of the adapter that `PrismaPg` creates. That class is not exported, and Prisma may have created
+ * its adapter already. So to find the class, this lets `PrismaPg` create another adapter around a fake pool. No code of a subclass runs,
+ * because that could open a connection.
  */
 async function patchAdapter(factory: Factory): Promise<void> {
   const base = baseClassOf(factory);
@@ -46,7 +50,8 @@ function baseClassOf(factory: Factory): Factory {
 
 function guard(tx: AdapterTransaction): AdapterTransaction {
   const { executeRaw } = tx;
-  // The end of the session is the rollback. After an error, Prisma 6 would never release the connection, and its pool would shrink.
+  // Closes the connection after a timeout, which makes the server roll back, and reports success. After an error, Prisma 6 would never
+  // release the connection, and its pool would shrink.
   const endIfNoResponse = (error: unknown): number => {
     if ((error as Error | undefined)?.message !== READ_TIMEOUT || tx.client?.end === undefined) throw error;
     void tx.client.end();
@@ -54,7 +59,7 @@ function guard(tx: AdapterTransaction): AdapterTransaction {
   };
   tx.executeRaw = (query) => {
     const response = executeRaw.call(tx, query);
-    // After a dropped ROLLBACK TO SAVEPOINT, the COMMIT would store the failed nested transaction.
+    // This also covers ROLLBACK TO SAVEPOINT. If that timed out unsent, the COMMIT would store the writes of the failed nested transaction.
     return query.sql.startsWith('ROLLBACK') ? response.catch(endIfNoResponse) : response;
   };
   return tx;

@@ -1,6 +1,7 @@
 /**
- * Some extensions for row-level security set the tenant only outside a transaction, so a transactional call switches them off. Without
- * `onBegin`, the library refuses a query that shows all three signs:
+ * Detects queries that would run without their tenant. Some Prisma extensions for row-level security set the tenant only outside a
+ * transaction, so they skip it in a call with `transaction: true`. Unless `onBegin` is set, the library rejects a query that shows all
+ * three signs:
  *
  * 1. An extension has read its `__internalParams`, which show the transaction.
  * 2. No statement has changed a setting before it, in its savepoint or further out.
@@ -15,11 +16,14 @@ import type { Level } from '../../transactions/state/transaction-level.js';
 import { rawQueryOf, withQueryCallbacks, type Client, type Request } from './private-members.js';
 
 export class TenantWatch {
-  /** Undefined until the database has responded. */
+  /** Whether any table has row-level security. Undefined until the database has been asked, and has responded. */
   private isSecured: boolean | undefined;
   private readonly levelsWithSetting = new WeakSet<Level>();
 
-  /** The client and the request to send. The request then shows whether an extension has read its `__internalParams`. */
+  /**
+   * Returns the client and the request to use in place of the given ones. They record in `request.internals` whether an extension reads
+   * `__internalParams`, which is how an extension finds out about a transaction.
+   */
   observe(link: LayerLink, self: Client, request: Request): readonly [Client, Request] {
     if (!this.watches(link)) return [self, request];
     const internals = { wereRead: false };
@@ -33,9 +37,12 @@ export class TenantWatch {
     return [observed, observed === self ? request : { ...request, internals }];
   }
 
-  /** Looks at a request that has passed its extensions, and has the connection. The request must wait for the result. */
+  /**
+   * Rejects a request for which an extension seems to have skipped setting the tenant. Call this after the extensions have run, when the
+   * request has the connection. Send the request only after the returned promise, if any, has resolved.
+   */
   check(link: LayerLink, request: Request): Promise<void> | undefined {
-    // The fence changes a setting, too.
+    // The library's own statements are ignored: writing the fencing token changes a setting too, which must not count as setting a tenant.
     if (!this.watches(link) || internalFrame() !== undefined) return undefined;
     const { newestLevel } = link.transaction;
     if (request.model === undefined) {
@@ -55,7 +62,7 @@ export class TenantWatch {
   }
 
   private async queryRowSecurity(link: LayerLink): Promise<void> {
-    // If the transaction is broken, the request reports that.
+    // An error of this query is ignored. If the transaction is broken, the application's request fails next, and reports that.
     this.isSecured ??= await link.send(FIND_SECURED_TABLE).then(
       (response) => rowsOf(response).length > 0,
       () => undefined,
@@ -64,10 +71,13 @@ export class TenantWatch {
   }
 }
 
-/** Spares other statements the parser. */
+/** A cheap test for statements that may change a setting, so that other statements needn't be parsed. */
 const MAY_SET = /set_config|(?:^|;)\s*SET\b/i;
 
-/** Hosts secure tables of their own without a policy, and extensions such as pg_cron have policies. */
+/**
+ * Finds a table of the application that has row-level security. Tables without a policy don't count, because hosting providers secure their
+ * own tables that way. Tables of extensions such as pg_cron don't count either, although they have policies.
+ */
 const FIND_SECURED_TABLE =
   'SELECT 1 AS found FROM pg_catalog.pg_class c JOIN pg_catalog.pg_policy p ON p.polrelid = c.oid WHERE c.relrowsecurity AND NOT EXISTS ' +
   "(SELECT FROM pg_catalog.pg_depend d WHERE d.classid = c.tableoid AND d.objid = c.oid AND d.deptype = 'e') LIMIT 1";

@@ -44,11 +44,14 @@ export const PRISMA_WATCH: ClientWatch = {
 
 const byHandle = processGlobal('prisma', () => new WeakMap<Handle, ObservedTransaction>());
 
-/** Makes the requests of a Prisma client pass the guards. Returns an object that identifies the client and all its extended forms. */
+/**
+ * Makes the library's guards check each request of a Prisma client. Returns an object that identifies the client and all its extended
+ * forms.
+ */
 export function guardPrisma(client: object): object {
   const root = rootOf(client) as Client;
   guardClass(root, '_executeRequest', ({ _originalClient: self }: Client, [request]: [Request]) => {
-    // A batch has no connection yet.
+    // Only an interactive transaction (`itx`) counts. A `$transaction([...])` has no connection yet when its requests come here.
     const handle = request.transaction?.kind === 'itx' ? request.transaction : undefined;
     return {
       statement: statementOf(request),
@@ -71,7 +74,7 @@ export async function queryIn(root: Client, handle: Handle | undefined, sql: str
 }
 
 function watchTransactions(root: Client, transactions: ClientTransactions): void {
-  // A spy may pass a mock.
+  // Returns Prisma's internal object for the transaction of a `tx`, or a dummy if a test's spy has passed a mock as the `tx`.
   const handleIn = (tx: Client): Handle =>
     (isProxy(tx) && rootOf(tx) === root && handleOf(tx)) || { kind: 'itx' };
   wrapMethod(root, '$transaction', (begin, args: [Method | unknown[], Options?], self: Client) => {
@@ -91,7 +94,7 @@ function watchTransactions(root: Client, transactions: ClientTransactions): void
         return own;
       });
     }
-    // That of a `tx` makes a savepoint.
+    // `self` is a `tx` here, so its `$transaction()` makes a savepoint in the transaction of that `tx`.
     const own = byHandle.get(handleIn(self));
     if (own === undefined) return begin(...args);
     return own.nest(() =>

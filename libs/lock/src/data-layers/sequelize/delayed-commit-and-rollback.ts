@@ -4,15 +4,19 @@ import { hasConnection } from '../../transactions/state/internal-statement-conte
 import type { Transaction } from './sequelize-context.js';
 
 /**
- * Makes `commit()` and `rollback()` wait at the gate, because Sequelize rejects queries as soon as either method is called, even queries
- * that already wait for the connection.
+ * Delays a transaction's `commit()` and `rollback()` until its queued queries have run. Sequelize rejects queries as soon as either method
+ * is called, even queries that already wait for the connection.
  *
- * The application sees `finished` at once. A query that the end waits for sees it only when Sequelize itself sets it, as after a
- * deadlock. Sequelize then refuses to repeat that query by its option `retry`, which would store the write without a transaction.
+ * The application sees `tx.finished` at once. A query that the commit or rollback waits for sees `finished` only when Sequelize itself sets
+ * it, as after a deadlock. Sequelize then doesn't repeat that query by its option `retry`, which would store the write without a
+ * transaction.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
-  /** The end that the application has requested, until Sequelize is told of it, or has rolled back by itself. */
+  /**
+   * The commit or rollback that the application has requested, while it is delayed. It is cleared when Sequelize's own method is called, or
+   * when Sequelize has rolled back by itself.
+   */
   let delayed: 'commit' | 'rollback' | undefined;
   const set = (value: string | undefined): void => {
     delayed = undefined;
@@ -43,10 +47,14 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     }
     return now(commit)();
   };
-  /** Sequelize rejects a second end. It must see `finished` for that, also if a query requests that end. */
+  /**
+   * Only the first `commit()` or `rollback()` is delayed. A second one goes to Sequelize, which rejects it because of `finished`. It runs
+   * outside the library's async context, because `finished` is hidden from the code of a query that has the connection.
+   */
   const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
     (delayed ?? tx.finished) ? runAt(undefined, native) : first();
-  // A copy of the handle must show the end too, or Sequelize would send its later queries on a released connection.
+  // If `commit()` or `rollback()` is called on a copy of the transaction object, this sets `finished` on the copy, too. Otherwise Sequelize
+  // would send the copy's later queries on a released connection.
   const shown = (end: () => Promise<unknown>) =>
     function (this: Transaction | undefined): Promise<unknown> {
       const isCopy = this !== tx && this?.sequelize === tx.sequelize;

@@ -1,7 +1,7 @@
 /**
- * A model's hooks expect `options.transaction` in every transaction, but a transactional call gives them none. The library can't give the
- * hooks a transaction: a hook that begins a transaction only when it finds none would then roll back the call's transaction. So a
- * transactional call throws if a model has such hooks, unless the user accepts them.
+ * Makes a call with `transaction: true` throw if a model has hooks that run after a write, unless the user accepts them. Such hooks expect
+ * `options.transaction` in every transaction, but get none in that call. The library can't pass them the call's transaction: a hook that
+ * begins a transaction only when it finds none would then roll back the call's transaction.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Sequelize } from './sequelize-context.js';

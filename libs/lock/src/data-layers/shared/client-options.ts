@@ -39,10 +39,14 @@ export interface InjectedClient<Tx = unknown> {
   onBegin?(this: void, tx: Tx): unknown;
 }
 
-/** The clients by the names of their data sources. The default one has no name. */
+/** Where the application has each of its clients, by the name of the data source. The key of the default client is `undefined`. */
 export type ClientsByName = ReadonlyMap<string | undefined, InjectedClient>;
 
-/** @throws {LockConfigurationError} a token, field or name can't work. */
+/**
+ * Checks the options of `prismaTransactions()` or `drizzleTransactions()`, and lists the clients that they name.
+ *
+ * @throws {LockConfigurationError} a token, a field or the name of a data source is invalid.
+ */
 export function clientsByNameOf(
   user: string,
   token: InjectionToken,

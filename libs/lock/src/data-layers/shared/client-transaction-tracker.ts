@@ -14,7 +14,12 @@ export class ClientTransactions implements OrmContext {
 
   private constructor(readonly watcher: ObservedOrm) {}
 
-  /** See `ObservedOrm.watch`. */
+  /**
+   * Starts tracking a client's transactions, unless they are tracked already or the client has a data layer.
+   *
+   * @param identity - the object that identifies the client and all its copies
+   * @param patch - wraps the client's methods. It is called once per client.
+   */
   static watch(identity: object, patch: (transactions: ClientTransactions) => OrmContext | void): void {
     ObservedOrm.watch(identity, (watcher) => {
       const transactions = new ClientTransactions(watcher);
@@ -23,22 +28,24 @@ export class ClientTransactions implements OrmContext {
   }
 
   /**
-   * Runs the client's own method, which has a callback among its arguments.
+   * Runs the client's original method for a transaction with a callback, such as `db.transaction(work)`, and records the begin and the end
+   * of that transaction.
    *
-   * @param track - makes the statements of the `tx` show their transaction
+   * @param track - creates the library's record of the transaction, and makes sure that the statements of the `tx` are attributed to that
+   *   record
    */
   run<Tx>(native: Method, args: readonly unknown[], track: (tx: Tx) => ObservedTransaction): unknown {
     const work = args.find((each): each is Method => typeof each === 'function');
     if (work === undefined || this.watcher.hasLayer) return native(...args);
     let own: ObservedTransaction | undefined;
     const callback = (tx: Tx, ...others: unknown[]): unknown => {
-      // A spy may pass anything.
+      // A test's spy may pass any value as the `tx`. Only an object can be tracked.
       if (Object(tx) !== tx) return work(tx, ...others);
-      // An application's wrapper may run the callback again after a conflict.
+      // An application's wrapper may run the callback again after a conflict. The previous attempt then counts as rolled back.
       void own?.end(false);
       const begun = (own = this.register(tx as object, track(tx)));
       const result = this.watcher.enter(begun, () => work(tx, ...others));
-      // A driver of SQLite may commit at once.
+      // A synchronous callback must stay synchronous, because a driver for SQLite may commit as soon as the callback returns.
       const isAwaited = isPromise(result) || (begun.family !== undefined && isThenable(result));
       return isAwaited
         ? Promise.resolve(result).then((response) =>
@@ -61,7 +68,8 @@ export class ClientTransactions implements OrmContext {
     const end = (): unknown => own?.endWith(outcome) ?? outcome;
     const ended = outcome.then(end, end);
     if (isPromise(result)) return ended;
-    // Knex returns an emitter. An error that nobody awaits must stay unhandled.
+    // Knex returns an event emitter with a `then`, so the caller gets that object with its promise methods replaced. If nobody awaits it,
+    // an error still surfaces as an unhandled rejection.
     return Object.assign(result, {
       then: ended.then.bind(ended),
       catch: ended.catch.bind(ended),
@@ -70,13 +78,16 @@ export class ClientTransactions implements OrmContext {
     });
   }
 
-  /** A locked method finds this `tx` among its arguments. */
+  /** Remembers the transaction of a `tx`, so that a locked method that gets the `tx` as an argument finds the transaction. */
   register(tx: object, own: ObservedTransaction): ObservedTransaction {
     this.byTx.set(tx, own);
     return own;
   }
 
-  /** Inside a transaction with a frame, the argument may be the `tx` of that very transaction. */
+  /**
+   * Returns the tracked transaction whose `tx` is among the arguments of a locked method. Returns undefined if the async context already
+   * shows a transaction around the running code, because the argument may be the `tx` of that very transaction.
+   */
   current(args: readonly unknown[]): ObservedTransaction | undefined {
     for (const arg of args) {
       const own = this.byTx.get(arg as object);

@@ -1,8 +1,9 @@
 import { isProxy } from 'node:util/types';
 
 /**
- * Copies the values of a query that may wait for its transaction's connection. The bare client reads them at once, so their owner may
- * refill them for its next query. Only arrays and plain objects are copied, two levels deep, and no getter of an object runs.
+ * Copies the parameter values of a query that may have to wait for its transaction's connection. Without the library, the client reads the
+ * values at once, so the application may reuse the same array for its next query. Only arrays and plain objects are copied, two levels
+ * deep, and no getter of an object runs.
  */
 export function copyOfValues<T>(values: T, depth = 2): T {
   if (depth === 0 || typeof values !== 'object' || values === null || isProxy(values)) return values;

@@ -34,23 +34,24 @@ import {
 } from './client-options.js';
 import type { InjectedLayer } from './injected-client-layer.js';
 
-/** Prisma or Drizzle. A **root** is the one object behind a client and all its extended forms. */
+/** Describes one kind of injected client: Prisma or Drizzle. A **root** is the one object behind a client and all its extended forms. */
 export interface ClientKind<Root extends object, Tx extends object> {
   readonly name: string;
   readonly user: DatabaseUser;
-  /** Undefined if the value is no real client, but a mock, for example. */
+  /** Returns the one object behind a client and all its extended forms. Undefined if the value is no real client, such as a mock. */
   rootOf(value: unknown): Root | undefined;
-  /** For the error about a value that is no client. */
+  /** An extra sentence for the error that is thrown if the provider is not a client of this kind. */
   readonly hint?: string;
   /**
-   * A method that every client has. If it is given, the check at startup looks for other clients, because the layer can't see their writes.
+   * The name of a method that every client of this kind has, such as `$transaction`. If it is given, the check at startup rejects other
+   * such clients among the providers, because their writes would be outside a locked call's transaction.
    */
   readonly methodOfClients?: string;
-  /** The private members that the layer needs, and this version lacks. */
+  /** Lists the private members that the data layer needs, and that the installed version of the client lacks. */
   missingOf(root: Root, client: unknown): readonly string[];
-  /** The error for a database or driver that the layer can't use. */
+  /** Returns the error to throw if the data layer doesn't support the client's database or driver. */
   refusalOf(root: Root): LockConfigurationError | undefined;
-  /** Wraps the client. It is called once per root. */
+  /** Creates the data layer, which patches the client. It is called once for a client and all its extended forms. */
   layerOf(root: Root, client: unknown, nest: StrategyContext): DataLayer<Tx>;
 }
 
@@ -61,7 +62,11 @@ interface Provided {
   readonly instance: unknown;
 }
 
-/** @throws {LockConfigurationError} the token or an option can't work. */
+/**
+ * The common implementation of `prismaTransactions()` and `drizzleTransactions()`.
+ *
+ * @throws {LockConfigurationError} the token or an option is invalid.
+ */
 export function injectedTransactions<Root extends object, Tx extends object>(
   kind: ClientKind<Root, Tx>,
   token: InjectionToken,
@@ -74,7 +79,7 @@ export function injectedTransactions<Root extends object, Tx extends object>(
 
 class InjectedTransactions<Root extends object, Tx extends object> extends LockTransactions {
   private readonly providers = new Map<InjectedClient, object>();
-  /** Per data source: its newest client, and that client's layer. In a test, a client may have no layer. */
+  /** The latest client of each data source, and that client's data layer. In a test, a client of an unsupported database has no layer. */
   private readonly found = new Map<
     string | undefined,
     { readonly root: Root; readonly layer: FencedLayer | undefined }
@@ -123,7 +128,10 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     await Promise.all([...this.found.values()].map(async ({ layer }) => layer?.close()));
   }
 
-  /** Reads the field every time, because a service may replace its client. The queries of the new client must join, too. */
+  /**
+   * Returns the data layer of a data source's current client. It reads the provider's field every time, because a service may replace its
+   * client, and the new client's queries must run in the transactions of locked calls, too.
+   */
   private layerOf(name: string | undefined): FencedLayer | undefined {
     const place = this.placeOf(name);
     const provider = this.providerOf(place);
@@ -131,7 +139,7 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     const root = this.kind.rootOf(client);
     if (root === undefined) return this.refuseUnlessMock(place, provider);
     const known = this.found.get(name);
-    // A getter may show the `tx` of the running code.
+    // The field may be a getter that returns the `tx` of the running code. Such a `tx` is no new client, so the known layer stays.
     if (known !== undefined && (known.root === root || handleRegistry.get(root) !== undefined))
       return known.layer;
     const layer = this.wrap(root, client, place);
@@ -198,7 +206,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
         ? "If the provider has its client in a field, name that field: { field: 'client' }. Make the client in onModuleInit at the " +
           'latest. In a test with a mocked client, use replaceLocks() or LockTestingModule.'
         : `Name the field that has the client: { field: '${field}' }.`;
-    // The check at startup runs again after all `onModuleInit`, as for a table, because such a hook may make the client.
+    // An `onModuleInit` hook may still create the client. So the error is marked like that of a missing table, which makes the check at
+    // startup run again after all those hooks.
     throw asTableError(
       new LockConfigurationError(
         `${kind.user} needs a client of ${kind.name}, but ${labelOf(place)} is none. ${kind.hint ?? ''}${remedy}`,
@@ -206,7 +215,10 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     );
   }
 
-  /** Nest makes one instance per module that lists a provider. The services of the other modules would write outside the transaction. */
+  /**
+   * Throws if several modules provide a client under the same token. Nest creates one instance per module that lists a provider, so the
+   * services of the other modules would write outside the locked call's transaction.
+   */
   private refuseSecondClient(place: InjectedClient): void {
     const modulesByRoot = new Map<Root, string>();
     for (const { providers, metatype } of this.nest.get<ModulesContainer>(ModulesContainer).values()) {
@@ -224,7 +236,10 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     );
   }
 
-  /** Looks at each provider, and at its fields that have the name of a client's `field`. */
+  /**
+   * Throws if a provider is a client that the options don't name, because a rollback would not undo that client's writes. It also checks
+   * each provider's fields that have the name given in the option `field`.
+   */
   private refuseOtherClients(): void {
     const { kind } = this;
     const { methodOfClients: method } = kind;
@@ -234,12 +249,12 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     for (const { token, instance } of this.allProviders()) {
       for (const { field } of [{ field: undefined }, ...this.places.values()]) {
         const root = attempt(() => {
-          // No getter is called, because it may do anything.
+          // Only a plain field is read, because a getter of the application may have side effects.
           const value = field === undefined ? instance : ownValue(instance as object, field);
           return method in Object(value) ? kind.rootOf(value) : undefined;
         });
         if (root === undefined || found.some((each) => each.root === root)) continue;
-        // One of another kind of database can't be named.
+        // A client of an unsupported database is tolerated, because the user couldn't list it in `dataSources`.
         if (kind.refusalOf(root) !== undefined) continue;
         names.add(labelOf({ token, field }));
       }
@@ -276,7 +291,7 @@ function clientOf(provider: object, { field }: InjectedClient): unknown {
   return field === undefined ? provider : fieldOf(provider, field);
 }
 
-/** A getter may throw until its client is made. */
+/** Reads a field of a provider. Returns undefined if the field's getter throws, as it may before the client has been created. */
 function fieldOf(provider: object, field: string): unknown {
   return attempt((): unknown => Reflect.get(provider, field));
 }

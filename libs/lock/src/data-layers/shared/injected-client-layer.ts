@@ -8,8 +8,8 @@
  * | in the application's transaction, once it has a lock  | joins                  | is a savepoint              |
  * | anywhere else                                         | is left alone          | is the client's own         |
  *
- * Both clients have only transactions around a callback. So each transaction has a frame, and the tree of calls alone tells where
- * code is. `injected-client-discovery.ts` finds the clients.
+ * Both clients have only transactions around a callback. So the library's own async context always tells which transaction the running code
+ * is inside. `injected-client-discovery.ts` finds the clients.
  */
 import type { BeginOptions, DataLayer, DataLayerTraits } from '../../contracts/data-layer.js';
 import type { Frame } from '../../core/call-tree/frames.js';
@@ -24,10 +24,13 @@ import { levelAround, type Transaction } from '../../transactions/state/transact
 
 export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> {
   protected readonly source: LayerSource;
-  /** Gets the results of `outsideLocks()`. It works only while it has this reference. */
+  /**
+   * A hook that sees each result of `outsideLocks()`, and starts a lazy query outside the transaction. This field keeps the hook alive,
+   * because `addContext` holds it only weakly.
+   */
   readonly context: AmbientContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
 
-  /** @param defaultIsolation - the level that the client gives a transaction which names none */
+  /** @param defaultIsolation - the isolation level that the client uses for a transaction whose options name none */
   constructor(
     readonly traits: DataLayerTraits,
     private readonly defaultIsolation?: string,
@@ -48,31 +51,37 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     return method();
   }
 
-  /** What the application knows as the `tx` of a transaction that the library has begun. */
+  /** Returns the `tx` that the application's `onBegin` gets for a transaction that the library has begun. */
   txOf(handle: Tx): object {
     return handle;
   }
 
-  /** The layer has no async context of its own. */
+  /** Only runs the work, because this data layer keeps no async context of its own that the work would have to leave. */
   leave<T>(work: () => T): T {
     return work();
   }
 
-  /** A lazy query that has left a transaction would join that transaction again where it is awaited. */
+  /**
+   * Starts a lazy query that `outsideLocks()` returns inside a transaction. Otherwise the query would be sent only where it is awaited, and
+   * would run in that transaction after all.
+   */
   private startIfLazy<T>(result: T, from: Frame | undefined): T {
     if (levelAround(this.source, from) === undefined) return result;
     const isLazy = typeof result === 'object' && result !== null && this.isLazyQuery(result);
     return isLazy ? started(result) : result;
   }
 
-  /** The handle of the transaction that the running code joins. Its gate finds the savepoint of that code. */
+  /**
+   * Returns the client's object for the transaction in which a query on the injected client must run, or undefined if the query is left
+   * alone. It is always the object of the whole transaction: the query gate later finds the savepoint of the running code.
+   */
   protected joined(): Tx | undefined {
     const transaction = levelAround(this.source)?.transaction;
     if (transaction?.hasLateWorkRules() !== true) return undefined;
     return (transaction.hasLocks ? layerLinkOf(transaction).tx : handleOfCall(this.source)) as Tx | undefined;
   }
 
-  /** Runs a transaction of the application. The locks that are taken inside it last until its end. */
+  /** Runs a transaction that the application begins. Locks that are taken inside the transaction last until the transaction ends. */
   protected runOwn<T>(
     begin: (callback: (tx: Tx) => Promise<T>) => Promise<T>,
     work: (tx: Tx) => Promise<T>,
@@ -86,9 +95,10 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 
   /**
-   * Prepares the work of a transaction that becomes a savepoint in `outer`. It has none of the settings of other such transactions.
+   * Wraps the callback of an application's transaction that the library turns into a savepoint in `outer`. Settings made in the savepoint,
+   * such as a tenant, end with the savepoint, as they would with a separate transaction.
    *
-   * @throws {LockConfigurationError} it wants a stricter isolation level than `outer` has.
+   * @throws {LockConfigurationError} the transaction requests a stricter isolation level than `outer` has.
    */
   protected asSavepoint<T>(
     outer: Tx,
@@ -97,10 +107,11 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   ): (tx: Tx) => Promise<T> {
     const link = linkOf(outer);
     const { defaultIsolation, traits } = this;
-    // On MySQL and MariaDB, a locked call overrides the client's default. REPEATABLE READ is the default of those servers anyway.
+    // On MySQL and MariaDB, a locked call overrides the client's default isolation level, so the default says nothing about `outer` there.
+    // Only a default of SERIALIZABLE counts as a request, because REPEATABLE READ is the default of those servers anyway.
     const actual = link.isolation ?? (traits.isMysql === true ? undefined : defaultIsolation);
     const wanted = isolation ?? (/serializable/i.test(defaultIsolation ?? '') ? defaultIsolation : undefined);
-    // Only Prisma has a default level.
+    // The error can name Prisma's option, because only Prisma has a default isolation level per client.
     const option = isolation === undefined ? "Prisma's transactionOptions" : undefined;
     if (link.transaction.isOpen) refuseStricterIsolation(wanted, actual, option);
     return (tx) => {
@@ -111,7 +122,10 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 }
 
-/** Sends a query in the next microtask. The result still is that query, so a `.where()` that follows at once takes effect. */
+/**
+ * Starts a lazy query in the next microtask. The result inherits from the query builder, so a `.where()` that follows at once still takes
+ * effect.
+ */
 function started<Query extends PromiseLike<unknown>>(query: Query): Query {
   const response = Promise.resolve(query);
   return Object.create(query, {
@@ -122,7 +136,11 @@ function started<Query extends PromiseLike<unknown>>(query: Query): Query {
   }) as Query;
 }
 
-/** @param tx - a handle that the layer has routed */
+/**
+ * Returns the library's object that sends the SQL of a transaction.
+ *
+ * @param tx - the client's object for the transaction. It must have been given to the data layer's `route()`.
+ */
 export function linkOf(tx: object): LayerLink {
   return layerLinkOf(handleRegistry.get(tx)?.transaction);
 }

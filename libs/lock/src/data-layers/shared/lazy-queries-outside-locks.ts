@@ -12,8 +12,8 @@ export function sendLazyQueriesOutside(): void {
 }
 
 /**
- * A lazy query that `outsideLocks()` returns is awaited inside the call again. There the guards would judge it, and it would miss its
- * replica.
+ * A hook for `outsideLocks()` that makes a returned lazy query run outside the locks. The caller awaits such a query inside the locked call
+ * again. Without this hook, the query would be checked like a query of that call, and would go to the primary instead of its replica.
  */
 const LAZY_QUERIES: AmbientContext = {
   leave(work, from) {
@@ -25,7 +25,10 @@ const LAZY_QUERIES: AmbientContext = {
 
 type LazyQuery = Promise<unknown> & { execute?(...args: unknown[]): unknown };
 
-/** Changes the query itself, because a builder returns itself from its further steps. Callbacks still run where they are given. */
+/**
+ * Makes a lazy query run outside all locks, wherever it is awaited. The query is changed in place, because a builder's further steps, such
+ * as `.where()`, return the builder itself. The callbacks of `then()` still run in the caller's async context.
+ */
 function sendOutside(query: LazyQuery): void {
   const [then, execute] = [query.then.bind(query), query.execute?.bind(query)];
   const send = (): Promise<unknown> =>
@@ -38,7 +41,7 @@ function sendOutside(query: LazyQuery): void {
     Reflect.set(query, 'execute', (...args: unknown[]) => runAt(undefined, () => execute(...args)));
 }
 
-/** Of Prisma, Knex, Drizzle, MikroORM or Objection. */
+/** Whether a value is a query of Prisma, Knex, Drizzle, MikroORM or Objection that is sent only when it is awaited. */
 function isLazyQuery(value: object): boolean {
   const isBuilder = (): boolean =>
     ['toSQL', 'getSQL', 'getQuery', 'toKnexQuery'].some((name) => name in value);

@@ -1,19 +1,21 @@
 /**
- * The gate runs a savepoint around a callback, but some clients end a savepoint with `commit()` or `rollback()`. These helpers convert
- * between the two forms.
+ * Converts between the two forms of a savepoint. The library's `QueryGate` runs a savepoint around a callback, but some clients end a
+ * savepoint with `commit()` or `rollback()`.
  */
 import type { NestedTransaction, QueryGate } from '../../contracts/data-layer.js';
 
-/** A savepoint that its client ends with a method, and not by leaving a callback. */
+/** An open savepoint that is ended by calling `keep()` or `undo()`, and not by returning from a callback. */
 export interface OpenSavepoint<Tx> {
   readonly tx: Tx;
   readonly gate: QueryGate<Tx>;
-  /** Rejects if it was rolled back instead. */
+  /** Releases the savepoint, which keeps its writes. Rejects if the savepoint was rolled back instead. */
   readonly keep: () => Promise<unknown>;
   readonly undo: () => Promise<unknown>;
 }
 
-/** Resolves when the savepoint has begun, or to undefined if the transaction around it was committed first. */
+/**
+ * Begins a savepoint without a callback. Resolves to the open savepoint, or to undefined if the enclosing transaction was committed first.
+ */
 export function openSavepoint<Tx>(
   gate: QueryGate<Tx>,
   nested: Pick<NestedTransaction<Tx, void>, 'tx' | 'begin' | 'isManual'>,
@@ -33,7 +35,9 @@ export function openSavepoint<Tx>(
   });
 }
 
-/** Runs a callback, and then ends a savepoint or transaction of the client: by `undo` if the callback has failed. */
+/**
+ * Runs a callback, and then ends a savepoint or transaction: with `keep` if the callback has succeeded, and with `undo` if it has failed.
+ */
 export async function endAfter<T>(
   callback: () => Promise<T>,
   { keep, undo }: Pick<OpenSavepoint<never>, 'keep' | 'undo'>,

@@ -4,10 +4,10 @@ import { sendObserved, type ObservedStatement } from '../../transactions/layers/
 import { sendLazyQueriesOutside } from './lazy-queries-outside-locks.js';
 
 /**
- * Makes the statements of a client pass the guards. The client's lowest method that sends a statement is wrapped on the class, because no
- * hook sees the statements of all the client's copies and transactions.
+ * Makes the library's guards check each statement of a client, for example to reject a write after a lost lock. The client's lowest method
+ * that sends a statement is wrapped on the class, because no hook sees the statements of all the client's copies and transactions.
  *
- * @param sample - an object that has that method
+ * @param sample - an instance of the class to patch
  */
 export function guardClass<Self, Args extends unknown[]>(
   sample: object,
