@@ -1,4 +1,7 @@
-/** Makes the transactions of MikroORM 6 pass the gate. MikroORM 6 uses manual transactions of Knex, and awaits their `executionPromise`. */
+/**
+ * Makes the queries, savepoints and commits of MikroORM 6 pass the transaction's `QueryGate`, which decides when and whether they run.
+ * MikroORM 6 uses Knex transactions without a callback, and awaits their `executionPromise`.
+ */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
 import { nativeMethodsOf, routeKnex, type Knex } from '../knex/client.js';
@@ -8,7 +11,11 @@ export interface KnexTx extends Knex {
   executionPromise: Promise<unknown>;
 }
 
-/** @param afresh - begins a transaction in place of a savepoint that comes after the commit */
+/**
+ * Wraps the `tx` of one Knex transaction that MikroORM 6 has begun.
+ *
+ * @param afresh - begins a new transaction. It is used instead of a savepoint that is requested after the commit.
+ */
 export function routeKnexTx(
   tx: KnexTx,
   knex: Knex,
@@ -19,7 +26,7 @@ export function routeKnexTx(
   const route = (on: Knex, onGate: QueryGate<Knex>): void => {
     const withCallback = routeKnex(on, knex, onGate).context.transaction;
     on.context.transaction = async (work, ...more) => {
-      // MikroORM passes none, but the application and Knex's `batchInsert()` do.
+      // MikroORM begins its savepoints without a callback. A callback comes from the application, or from Knex's `batchInsert()`.
       if (typeof work === 'function') return withCallback(work, ...more);
       const open = await openSavepoint(onGate, { tx: on, begin: nest });
       if (open === undefined) return afresh();
@@ -28,9 +35,11 @@ export function routeKnexTx(
     };
   };
   route(tx, gate);
-  // Knex takes no more statements once it has requested its COMMIT, so that one can't wait at the gate.
+  // `commit()` and `rollback()` wait at the `QueryGate` as a whole, and then send their statement directly. The COMMIT statement itself
+  // can't wait there, because Knex rejects all queries once it has requested that statement.
   const { query } = tx.client;
-  // Knex's `rollback()` doesn't reject, so only its statement shows a timeout.
+  // Sends the ROLLBACK, and discards the connection if it times out. That is detected on the statement, because Knex's `rollback()` never
+  // rejects.
   const sendRollback: typeof query = (...args) => {
     const send = (): Promise<unknown> => nativeMethodsOf(tx).query(...args);
     return (gate as ClientGate<Knex>).rollBackOrDiscard?.(send) ?? send();
@@ -44,16 +53,17 @@ export function routeKnexTx(
     };
     return gate.query(word, send, send);
   };
-  // After the gate has rejected a commit, only the rollback releases the connection.
+  // A rejected commit is followed by a rollback, because only that releases the connection to the pool.
   const commit = (): Promise<unknown> =>
     end('commit', keep).catch((error: unknown) => end('rollback', undo).finally(() => Promise.reject(error)));
   endWith(tx, commit, (error) => end('rollback', () => undo(error)));
 }
 
 /**
- * MikroORM also commits a savepoint that the application has rolled back. Knex then rejects only if `rollback()` got an error.
+ * Returns the `tx` of a savepoint, with a `commit()` and a `rollback()` that end the savepoint through the library. MikroORM calls
+ * `commit()` even after the application has rolled the savepoint back. As in Knex, that fails only if `rollback()` was given an error.
  *
- * Under a lock, a second rollback to that savepoint does nothing.
+ * Under a lock, a second rollback to the same savepoint does nothing.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
   return endWith(tx, keep, (error) => {
@@ -71,7 +81,10 @@ async function nest(on: Knex, callback: (inner: Knex) => Promise<unknown>): Prom
   return endAfter(() => callback(inner), endsOf(inner));
 }
 
-/** Knex's own two ends. Its `commit()` doesn't reject. */
+/**
+ * Returns functions that commit and roll back with Knex's original methods. `keep` also awaits `executionPromise`, because Knex's
+ * `commit()` never rejects.
+ */
 function endsOf({
   commit,
   rollback,

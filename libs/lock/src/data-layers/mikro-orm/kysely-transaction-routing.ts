@@ -1,5 +1,6 @@
 /**
- * Makes the transactions of MikroORM 7 pass the gate. MikroORM 7 uses manual transactions of Kysely, and names savepoints by their depth.
+ * Makes the queries, savepoints and commits of MikroORM 7 pass the transaction's `QueryGate`, which decides when and whether they run.
+ * MikroORM 7 uses Kysely's `startTransaction()`, and names savepoints by their depth.
  */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
@@ -7,20 +8,27 @@ import { handleRegistry } from '../../transactions/handle-registry.js';
 import { routeKysely, type Kysely } from '../kysely/client.js';
 import { endAfter, openSavepoint, type OpenSavepoint } from '../shared/savepoint-callback-adapter.js';
 
-/** Per handle: its `savepoint()` that sends the statement. */
+/** For each `tx`, the `savepoint()` method that really sends the statement. It is saved here before this file replaces it. */
 const makers = new WeakMap<Kysely, Kysely['savepoint']>();
 
 let savepoints = 0;
 
 interface Savepoint {
-  /** What MikroORM or the application calls it. Parallel ones may have the same name. */
+  /**
+   * The name that MikroORM or the application has given the savepoint. Parallel savepoints may have the same name, so the database gets the
+   * unique `sentName`.
+   */
   readonly name: string | undefined;
   readonly sentName: string;
-  /** The response to its first ROLLBACK TO, once that is sent. */
+  /** The response to the first ROLLBACK TO SAVEPOINT for this savepoint, once that has been sent. */
   rollback?: Promise<unknown>;
 }
 
-/** @param afresh - begins a transaction in place of a savepoint that comes after the commit */
+/**
+ * Wraps the `tx` of one Kysely transaction that MikroORM 7 has begun.
+ *
+ * @param afresh - begins a new transaction. It is used instead of a savepoint that is requested after the commit.
+ */
 export function routeKyselyTx(
   tx: Kysely,
   kysely: Kysely,
@@ -52,7 +60,10 @@ export function routeKyselyTx(
   route(tx, gate);
 }
 
-/** `routeKysely` routes the new handle through the gate of its savepoint. */
+/**
+ * Runs a callback in a savepoint of Kysely. The savepoint's new `tx` needs no wrapping here, because `routeKysely` already intercepts its
+ * queries.
+ */
 async function nest(
   on: Kysely,
   callback: (inner: Kysely) => Promise<unknown>,
@@ -62,7 +73,8 @@ async function nest(
   const inner = (await (makers.get(on) ?? on.savepoint)(sentName).execute()) as Kysely;
   const { releaseSavepoint, rollbackToSavepoint } = inner;
   const undo = (): Promise<unknown> => (savepoint.rollback = rollbackToSavepoint(sentName).execute());
-  // PostgreSQL refuses the release after a caught error, and only a rollback lets the transaction go on.
+  // If the release fails, the savepoint is rolled back. PostgreSQL rejects the release after a caught query error, and only a rollback lets
+  // the transaction go on.
   const keep = (): Promise<unknown> =>
     releaseSavepoint(sentName)
       .execute()
@@ -70,11 +82,14 @@ async function nest(
   return endAfter(() => callback(inner), { keep, undo });
 }
 
-/** Kysely lets a handle end each savepoint around its own, too, so another name goes to the `outer` handle. */
+/**
+ * Returns the `tx` of a savepoint, with methods that release or roll back the savepoint through the library. Kysely also lets a `tx` end an
+ * enclosing savepoint by its name, so a call with another name is passed on to `outer` as well.
+ */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, savepoint: Savepoint): Kysely {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
-  // A savepoint outlives its rollback. Without a lock, the application may write in it, and end it again.
-  // Under a lock, a second rollback to it does nothing.
+  // In SQL, a savepoint still exists after a rollback to it. Without a lock, the application may write in it and end it again, which is
+  // left to Kysely. Under a lock, a second rollback to it does nothing.
   let isRolledBack = false;
   const isLeftToKysely = (): boolean =>
     isRolledBack && handleRegistry.get(tx)?.transaction.isUnderLock === false;
@@ -87,7 +102,8 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
     async (name) => {
       await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
       isRolledBack = true;
-      // After a deadlock or a raw ROLLBACK, only the failure of this statement keeps MikroORM from reporting a commit.
+      // Without a lock, the ROLLBACK TO SAVEPOINT is always sent, and its error is passed on. After a deadlock or a raw ROLLBACK, only that
+      // error keeps MikroORM from reporting a successful commit.
       if (isLeftToKysely()) await (savepoint.rollback ??= rollbackToSavepoint(savepoint.sentName).execute());
       if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
     },

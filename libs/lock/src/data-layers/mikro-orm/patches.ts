@@ -39,44 +39,53 @@ import {
 } from './entities/refresh/load-recorder.js';
 
 export function watchLoads(em: EntityManager): void {
-  /** `find()`, `findOne()` and `populate()`, with every strategy. */
+  /** Records each relation that `find()`, `findOne()` or `populate()` loads, with any loading strategy. */
   listen(EntityLoader.prototype, POPULATE_FIELD, (_loader, _name, entities, hint, options) =>
     recordPopulate(entities, hint, options),
   );
-  /** The result of each of those, also without a relation to populate. */
+  /** Records the schema of the entities that `find()`, `findOne()` or `populate()` returns, even if no relation is populated. */
   listen(EntityLoader.prototype, 'populate', (_loader, _name, entities, _hints, options) =>
     recordSchema(entities, options),
   );
-  /** With the dataloader, it passes the loader by. */
+  /** Records the options of `Collection.init()`, which bypasses the `EntityLoader` if the dataloader is on. */
   listen(Collection.prototype, 'init', recordCollectionLoad);
-  /** With `store: true`, it fills the collection. */
+  /** Records the options of `Collection.matching()` if it has `store: true`, because it then fills the collection. */
   listen(Collection.prototype, 'matching', (collection, options: { readonly store?: boolean } | undefined) =>
     options?.store === true ? recordCollectionLoad(collection, options as never) : undefined,
   );
-  /** It loads other objects, and copies from them. */
+  /**
+   * Records the options of `em.refresh()` for the entity. MikroORM loads other objects and copies from them, so the other patches miss the
+   * entity.
+   */
   listen(EntityManager.prototype, 'refresh', (_em, entity, options) => recordRefresh(entity, options));
-  /** These two load the target of a relation, and leave no trace of their `fields` in an entity that was loaded before. */
+  /**
+   * Records the `fields` that `Reference.load()` and `wrap(entity).init()` request. An entity that was loaded before shows no trace of
+   * them.
+   */
   listen(Reference.prototype, 'load', (reference: Reference<object>, options) =>
     recordTargetLoad(reference.unwrap(), options),
   );
   listen(WrappedEntity.prototype, 'init', (wrapped: WrappedEntity<object>, options) =>
     recordTargetLoad(wrapped.toReference().unwrap(), options),
   );
-  /** Earlier loads had the filters as they are before these two. */
+  /** Saves an entity manager's filters before they change, so that earlier queries can be repeated with the filters that they had. */
   for (const name of ['addFilter', 'setFilterParams']) listen(EntityManager.prototype, name, keepFilters);
-  /** `joinAndSelect()`. Every method of the query builder that returns entities comes here. */
+  /** Records the `joinAndSelect()` calls of a query builder. Every method of the builder that returns entities calls `getResultList`. */
   const builder = sampleBuilder(em);
   if (builder) listen(Object.getPrototypeOf(builder) as object, 'getResultList', recordJoins);
 }
 
 export function watchUnitsOfWork(): void {
-  /** `em.lock()` and `findOne()` check a `lockVersion` here, without an event. */
+  /** Records each check of a `lockVersion`. `em.lock()` and `findOne()` make that check in `UnitOfWork.lock`, without an event. */
   listen(UnitOfWork.prototype, 'lock', (_unit, entity, options) => recordVersionCheck(entity, options));
-  /** A call waits for a running flush, and no event tells that a flush has failed. */
+  /** Tracks running flushes, which a locked call must wait for. `commit` is wrapped, because no event tells that a flush has failed. */
   surround(UnitOfWork.prototype, 'commit', trackCommit);
 }
 
-/** Gets the object and the arguments before the method runs. It may return a function, which gets the method's result. */
+/**
+ * A callback that runs before a patched method, with its `this` and its arguments. It may return a function, which gets the method's
+ * result.
+ */
 type Listener = (self: never, ...args: never[]) => ((result: never) => void) | undefined;
 
 function listen(prototype: object, name: string, listener: Listener): void {

@@ -21,7 +21,7 @@ export const IS_VERSION_6 = Utils.getORMVersion().startsWith('6.');
 /** The values of an entity as a flush would send them, by the names of its properties. */
 export type Data = Record<string, unknown>;
 
-/** What MikroORM knows of one entity. */
+/** The private state that MikroORM keeps for each entity, in the object that `wrap(entity, true)` returns. */
 interface State {
   readonly __meta: EntityMetadata<object>;
   readonly __platform: { getDefaultSchemaName(): string | undefined };
@@ -50,7 +50,10 @@ const STATE: readonly (keyof State)[] = [
 
 const stateOf = (entity: object): State => wrap(entity, true) as unknown as State;
 
-/** One value per entity, kept in its state, so that a call with thousands of entities fills no `WeakMap`. */
+/**
+ * Creates a store for one value per entity. The values are kept in MikroORM's state of each entity, so that a call with thousands of
+ * entities fills no `WeakMap`.
+ */
 export function slotOf<T>(): { get(entity: object): T | undefined; set(entity: object, value: T): void } {
   const key = Symbol('nestjs-distributed-lock');
   const slotsOf = (entity: object): Record<symbol, T | undefined> => wrap(entity, true) as never;
@@ -65,13 +68,19 @@ export const managerOf = (entity: object): EntityManager | undefined => stateOf(
 export const setManager = (entity: object, em: EntityManager): void => void (stateOf(entity).__em = em);
 export const isManaged = (entity: object): boolean => stateOf(entity).__managed === true;
 export const isBeingFlushed = (entity: object): boolean => stateOf(entity).__processing;
-/** Where MikroORM's accessors keep their values. */
+/** Returns the object in which MikroORM's property accessors keep an entity's values. */
 export const accessorValuesOf = (entity: object): Data => stateOf(entity).__data;
-/** A read by id queries the database if one of its properties is not among these names. */
+/**
+ * Returns the names of an entity's loaded properties. If a `findOne()` by id needs a property that is not among them, MikroORM queries the
+ * database instead of using the identity map.
+ */
 export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__loadedProperties;
 /** The values that the row had when it was last read or flushed. A new entity has none. */
 export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
-/** The schema that the query of an entity has named. An entity with a schema of its own doesn't show that. */
+/**
+ * Returns the schema from which an entity was loaded. Undefined if the entity's class has a fixed schema, because such an entity doesn't
+ * show which schema its query has named.
+ */
 export const schemaOf = (entity: object): string | undefined =>
   hasFixedSchema(metaOf(entity)) ? undefined : stateOf(entity).__schema;
 export const hasFixedSchema = ({ schema }: Pick<EntityMetadata, 'schema'>): boolean =>
@@ -83,15 +92,17 @@ export function tableOf(entity: object): string {
   return `${meta.root._id} ${schema ?? meta.root.schema ?? platform.getDefaultSchemaName()}`;
 }
 
-/** Makes a reference a loaded entity. */
+/** Marks a reference as a loaded entity, and gives it a snapshot of its stored values. */
 export function setLoaded(entity: object, snapshot: Data): void {
   Object.assign(stateOf(entity), { __initialized: true, __originalEntityData: snapshot });
 }
 
-/** The part of the state that an alias shares with its entity. */
+/**
+ * The private state that is shared when a second object of a row becomes an alias of the caller's entity (`entities/entity-hand-over.ts`).
+ */
 export const ALIASED_STATE: readonly (keyof State)[] = ['__em', '__initialized', '__originalEntityData'];
 
-/** What a rollback puts back of MikroORM's state. */
+/** A saved copy of MikroORM's private state of one entity, which a rollback restores. */
 export class SavedState {
   private readonly state: Omit<
     State,
@@ -123,7 +134,10 @@ export class SavedState {
     return this.state.__managed === true;
   }
 
-  /** Other code has changed the entity, and that change stays. */
+  /**
+   * Keeps the entity marked as changed after `restore()`. Call this when code outside the locked call has made a change that must survive
+   * the rollback.
+   */
   keepTouch(): void {
     this.state.__touched ||= stateOf(this.entity).__touched;
   }
@@ -143,7 +157,10 @@ export function setItems(collection: Collection<object>, items: readonly object[
   for (const item of items) collection.addWithoutPropagation(item);
 }
 
-/** The identity map's own `delete()` looks an entity up by its present key, so it misses an entity that has lost a part of that. */
+/**
+ * Removes entities from the identity map by searching it. The map's own `delete()` looks an entity up by its present primary key, so it
+ * misses an entity that has lost a part of that key.
+ */
 export function dropFromIdentityMap(em: EntityManager, entities: readonly object[]): void {
   const [map, dropped] = [em.getUnitOfWork(false).getIdentityMap(), new Set(entities)];
   for (const store of new Set(entities.map((entity) => map.getStore(metaOf(entity).root))))
@@ -160,7 +177,7 @@ export const POPULATE_FIELD = 'populateField';
 
 /** One relation to populate. */
 export interface Hint {
-  /** Ends with `:ref` if only keys are wanted. */
+  /** The name of the relation. It ends with `:ref` if only the keys of the targets are wanted. */
   readonly field: string;
   readonly children?: readonly Hint[];
   /** Whether `*` has requested everything below the relation. */
@@ -214,10 +231,15 @@ export function nameOf(meta: EntityMetadata): EntityName<object> {
   return (IS_VERSION_6 ? meta.className : meta.class) as EntityName<object>;
 }
 
-/** @throws {LockConfigurationError} this version of MikroORM lacks a member. */
+/**
+ * Checks that the installed MikroORM has all private members that the library uses.
+ *
+ * @throws {LockConfigurationError} a member is missing.
+ */
 export function checkMembers(global: EntityManager): void {
   const em = global.fork();
-  // An entity gets most of its state only in use, so the names are looked up in the code that sets them. Bytecode shows no code.
+  // An entity gets most of its private state only when it is used, so the names are searched in the source text of the classes that set
+  // them. If the application is compiled to bytecode, there is no source text, and this part is skipped.
   const words = new Set([WrappedEntity, UnitOfWork, EntityFactory].join().match(/\w+/g));
   const builder = sampleBuilder(em);
   const missing = [

@@ -27,13 +27,13 @@ export const MIKRO_ORM_WATCH: ClientWatch = {
     if (isFirstPatch(connection, 'guards')) guardStatements(value, connection);
     watchTransactions(value, connection);
   },
-  // Its entity manager shows the transaction.
+  // No argument counts as a transaction here, because MikroORM's transactions are found through the entity manager.
   isOpenTransaction: () => false,
 };
 
 /**
- * Makes the statements of MikroORM's internal client pass the guards. Returns an object that identifies the client and all its copies. This
- * can't be done once at startup, because MikroORM creates the client late, and again when it reconnects.
+ * Makes the library's guards check each statement of MikroORM's internal Knex or Kysely client. Returns an object that identifies the
+ * client and all its copies. This can't be done once at startup, because MikroORM creates the client late, and again when it reconnects.
  */
 export function guardMikroOrm(connection: { getKnex?(): object; getClient?(): object }): object | undefined {
   if (connection.getKnex !== undefined) return guardKnex(connection.getKnex());
@@ -46,7 +46,7 @@ function guardStatements({ driver = {} }: MikroOrm, connection: object): void {
     if (isInsideLock()) guardMikroOrm(connection);
     return send(...args);
   });
-  // As a `DriverException`, the caller would not know it for a refusal.
+  // Keeps MikroORM from converting the library's errors to a `DriverException`, in which the caller would not recognize a `LockError`.
   wrapMethod(driver, 'convertException', (convert, [error]) =>
     error instanceof LockError ? error : convert(error),
   );
@@ -57,7 +57,10 @@ function guardStatements({ driver = {} }: MikroOrm, connection: object): void {
     );
 }
 
-/** Without a data layer, it keeps a lock until the transaction around its call ends. */
+/**
+ * Tracks the application's transactions, so that a lock taken inside one lasts until the transaction ends. This applies only without
+ * `mikroOrmTransactions()`.
+ */
 function watchTransactions(orm: MikroOrm, connection: object): void {
   ObservedOrm.watch(identityOfMikroOrm(orm), (watcher) => {
     const byTx = new WeakMap<object, ObservedTransaction>();
@@ -66,17 +69,17 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       guardMikroOrm(connection);
       if (typeof tx === 'function') byTx.set(tx, trackKnex(tx));
       else if (hasMethods(tx, 'getExecutor')) byTx.set(tx, trackKysely(tx, undefined, true));
-      // That of MongoDB.
+      // Any other `tx` is a transaction of MongoDB, which takes no SQL.
       else byTx.set(tx, new ObservedTransaction({ family: undefined, ask: () => Promise.resolve([]) }));
     };
     const events = new TransactionEvents(orm.em, {
-      // A transaction of Knex keeps the `query` that its class has at the begin.
+      // Knex is patched before the transaction begins, because a transaction keeps the `query` method that its class has at that moment.
       beforeBegin: () => hasMethods(connection, 'getKnex') && guardMikroOrm(connection),
       begun,
       beforeCommit: (tx) => byTx.get(tx)?.transaction?.checkLocks(),
       ended: (tx, isCommitted) => byTx.get(tx)?.end(isCommitted),
     });
-    // No event names the level, or tells of the transaction of a flush.
+    // `begin` is wrapped, because no event names the isolation level, or reports the transaction that a flush begins.
     wrapMethod(connection, 'begin', async (begin, args: [{ ctx?: object; isolationLevel?: unknown }?]) => {
       const tx = (await begin(...args)) as object;
       if (args[0]?.ctx === undefined && Object(tx) === tx) begun(tx);
@@ -84,14 +87,16 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       if (own !== undefined) own.isolation ??= args[0]?.isolationLevel;
       return tx;
     });
-    // None tells of a failed COMMIT either, and code that commits by hand may never call `rollback()`.
+    // `commit` is wrapped to end the tracked transaction after a failed COMMIT. No event reports that failure, and code that commits by
+    // hand may never call `rollback()`.
     wrapMethod(connection, 'commit', async (commit, args: [object]) => {
       try {
         return await commit(...args);
       } catch (error) {
         const own = byTx.get(args[0]);
         const ending = own?.hasEndResponse === true ? own.end(false) : undefined;
-        // After a subscriber's error, the caller's `rollback()` needs the handle, which the work of `afterCommit()` takes away.
+        // The end is awaited only if the COMMIT itself has failed. If a subscriber has thrown after the commit, the caller's `rollback()`
+        // needs the entity manager's transaction, which is removed when the `afterCommit()` callbacks run.
         if (own?.isCommitted === false) await ending;
         throw error;
       }
@@ -106,7 +111,8 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
         return (events.rootOf(tx) && own) ?? 'unseen';
       },
       leave(work) {
-        // The entity manager of `transactional()` keeps its handle, which would reject the queries of `afterCommit()`.
+        // Removes a committed transaction from the entity manager. After `em.transactional()`, the entity manager keeps that transaction,
+        // which would reject the queries of `afterCommit()` callbacks.
         const own = ownOf(events.current([]));
         if (own?.hasEnded === true && own.isCommitted) inContext(orm.em).resetTransactionContext();
         return work();

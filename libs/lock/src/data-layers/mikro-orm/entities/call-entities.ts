@@ -16,44 +16,54 @@ import { OwnCollections } from './refresh/per-call-collections.js';
 import { EntityRefresh } from './refresh/entity-refresh.js';
 import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 
-/** What a call needs of the calls around it. */
+/** What the entity tracking of one locked call needs from `SharedEntities`, which tracks all calls of the ORM. */
 export interface CallSurroundings {
-  /** The innermost call around the running code that has not succeeded yet. */
+  /** Returns the innermost transactional call around the running code, skipping calls that have already succeeded. */
   current(): CallEntities | undefined;
-  /** Runs the library's own changes of entities, which count as those of no call and no task. */
+  /**
+   * Runs work with the tracking of property uses switched off, so that the library's own changes to entities don't count as the
+   * application's.
+   */
   quietly<T>(work: () => T): T;
 }
 
 /**
- * The entities of one call with `transaction: true`. It is a subscriber of its own entity manager, and so of those of its nested calls.
+ * Tracks the entities of one call with `transaction: true`. It is an event subscriber of the call's entity manager, and thereby also of the
+ * entity managers of nested calls. A call ends in one of two states:
  *
- *     running ──┬──► kept: its caller has what it has loaded and created
- *               └──► undone: the entities of its caller are as they were
+ *     running ──┬──► kept: the caller gets the entities that the call has loaded and created
+ *               └──► undone: the caller's entities are as they were before the call
  */
 export class CallEntities {
   state: 'running' | 'kept' | 'undone' = 'running';
   readonly ended = new Latch<void>();
-  /** The locked call. */
+  /** The locked call whose entities this object tracks. */
   readonly node: CallNode | undefined = holderAround(currentFrame());
-  /** Set by {@link begin}. */
+  /** The call's own entity manager, a fork of the caller's. It is set by {@link begin}. */
   em!: EntityManager;
-  /** The transaction that it runs in. */
+  /** The transaction that the call runs in. */
   transaction: Transaction | undefined;
-  /** The entities that it shares with its caller, as a rollback leaves them. */
+  /** The entities that the call shares with its caller, each with the state that a rollback restores. */
   readonly saved = new Map<object, SavedEntity>();
-  /** The error of its next flush, because it has changed an entity that it must not change. */
+  /** The error that the call's next flush throws. It is set when the call has changed an entity that it must not change. */
   refusal: Error | undefined;
-  /** Runs when it has ended, before any waiter goes on. */
+  /** Callbacks that run when the call has ended, before the calls and flushes that wait for its entities go on. */
   readonly afterEnd: (() => void)[] = [];
-  /** The entities from before the lock that its code must not change. */
+  /** The entities from before the lock that the call must not change, because they were not read again, or the call was rolled back. */
   private forbidden: WeakSet<object> | undefined;
-  /** What parallel transactions have changed. Its flushes leave that out, because those transactions may have locked the rows. */
+  /**
+   * The properties of shared entities that parallel transactions have changed. The call's flushes leave these changes out, because those
+   * transactions may have locked the rows.
+   */
   private readonly ofOthers: SavedProperty[] = [];
   private leftOut: readonly SavedProperty[] = [];
-  /** Each entity that it has inserted, as it was before. Weak, because a method may insert any number and clear its identity map. */
+  /**
+   * Each entity that the call has inserted, with its state before the insert, for a rollback. The map is weak, because a method may insert
+   * any number of entities and clear its identity map.
+   */
   private readonly inserted = new WeakMap<object, SavedEntity>();
   private insertedRefs: WeakRef<object>[] = [];
-  /** What the next flush of its caller would have deleted as orphans, when it began. */
+  /** The entities that the caller's entity manager had scheduled for orphan removal when the call began. */
   private orphans: readonly object[] = [];
   private isFlushing = false;
   private refresh: EntityRefresh | undefined;
@@ -61,7 +71,10 @@ export class CallEntities {
   private checkedRows: CheckedRows | undefined;
   private handOver: HandOver | undefined;
 
-  /** @param whyAlone - why it has objects of its own, and what to do about that. Undefined if it has those of its caller. */
+  /**
+   * @param whyAlone - set if the call gets an empty identity map instead of its caller's entities. It is the reason and the advice for the
+   *   error that a change to one of those entities causes.
+   */
   constructor(
     readonly caller: EntityManager,
     readonly parent: CallEntities | undefined,
@@ -69,12 +82,12 @@ export class CallEntities {
     private readonly around: CallSurroundings,
   ) {}
 
-  /** Whether it is that call, or was started inside it. */
+  /** Whether this call is `other`, or was started inside `other`. */
   isInside(other: CallEntities): boolean {
     return this === other || this.parent?.isInside(other) === true;
   }
 
-  /** The call, this one or one around it, that forbids its code to change an entity. */
+  /** Returns the call that must not change this entity: this call or an enclosing one. Undefined if the entity may be changed. */
   guardOf(entity: object): CallEntities | undefined {
     return this.state !== 'kept' && this.forbidden?.has(entity) === true
       ? this
@@ -82,14 +95,16 @@ export class CallEntities {
   }
 
   /**
-   * @param entities - all that its caller has
-   * @param strangers - other entities among its arguments
+   * Forks the entity manager for the call, and saves the state of the shared entities for a rollback.
+   *
+   * @param entities - all entities of the caller's entity manager
+   * @param strangers - the entities among the method's arguments that the caller's entity manager doesn't have
    */
   begin(entities: readonly object[], strangers: readonly object[]): void {
     const { caller } = this;
     const isShared = this.whyAlone === undefined;
     const options = { cloneEventManager: true, disableContextResolution: true, disableTransactions: false };
-    // Before the fork, which makes itself the manager of each new entity that has its key.
+    // The entities are saved before the fork, because the fork makes itself the entity manager of each new entity that has a primary key.
     for (const entity of isShared ? entities : []) this.saved.set(entity, new SavedEntity(entity));
     this.em = caller.fork({ ...options, clear: !isShared });
     this.em.getEventManager().registerSubscriber(this);
@@ -99,7 +114,8 @@ export class CallEntities {
     if (!isShared) this.checkedRows = new CheckedRows(entities);
     this.forbid(isShared ? strangers : [...entities.filter((entity) => !isNew(entity)), ...strangers]);
     for (const entity of this.saved.keys()) {
-      // An entity loads its relations, and removes its orphans, through its entity manager. That must be the one of the running code.
+      // An entity loads its relations, and removes its orphans, through its entity manager. So each shared entity gets a fork with
+      // `useContext`, which forwards to the entity manager of whichever code uses the entity.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
   }
@@ -108,7 +124,9 @@ export class CallEntities {
     for (const entity of entities) (this.forbidden ??= new WeakSet()).add(entity);
   }
 
-  /** Runs after the fence. */
+  /**
+   * Updates the shared entities with what other writers have stored. It runs after the fencing token is written, just before the method.
+   */
   async beforeMethod(): Promise<void> {
     if (this.saved.size === 0) return;
     const { items } = (this.refresh = this.newRefresh());
@@ -126,7 +144,7 @@ export class CallEntities {
     );
   }
 
-  /** Whether the next flush of its caller, or of one further out, deletes an entity. */
+  /** Whether an entity is scheduled for deletion in the entity manager of the caller, or of an enclosing call's caller. */
   private isRemoved(entity: object): boolean {
     const home = this.saved.get(entity)?.state.manager;
     const removes = (em: EntityManager | undefined): boolean => {
@@ -138,7 +156,12 @@ export class CallEntities {
     return removes(this.caller) || removes(home) || this.parent?.isRemoved(entity) === true;
   }
 
-  /** Whether a query beside the call has taken back what the call had written, or what it had read after its fence. */
+  /**
+   * Whether a parallel query outside the call has overwritten a property with an outdated value. It has if it has undone the call's own
+   * change, or has brought back the value from before the call's refresh.
+   *
+   * @param before - the property as it was before that query
+   */
   isSetBack(before: SavedProperty): boolean {
     const { entity, property } = before;
     const saved = this.saved.get(entity)?.get(property);
@@ -157,11 +180,16 @@ export class CallEntities {
     );
   }
 
-  /** Keeps what code beside the call has done to a property since `before`, also after a rollback. */
+  /**
+   * Records a change that parallel code outside the call has made to a property, so that the change survives the call's rollback.
+   *
+   * @param before - the property as it was before the change
+   */
   keepBeside(before: SavedProperty, by: 'query' | 'transaction' | 'task'): void {
     const { entity, property } = before;
     const keys = [...keysOf(property)];
-    // Nothing tells which of the two reads is the newer one.
+    // If a parallel query and the call's refresh have read different values, nothing tells which is newer. So the method must not change
+    // this property.
     if (
       by === 'query' &&
       this.hasRead(before) &&
@@ -180,7 +208,11 @@ export class CallEntities {
     for (const { entity, property } of this.leftOut) setStored(entity, property, dataOf(this.em, entity));
   }
 
-  /** @throws {LockConfigurationError} the method has put another entity manager in place of that of its transaction. */
+  /**
+   * Detects a new MikroORM context inside the locked method, such as that of `@CreateRequestContext()`.
+   *
+   * @throws {LockConfigurationError} the method has replaced the entity manager of its transaction with one that has no transaction.
+   */
   onInit({ em }: EventArgs<object>): void {
     if (em === this.em || em !== TransactionContext.getEntityManager(em.name) || em.isInTransaction()) return;
     if (this.around.current() !== this || this.state !== 'running') return;
@@ -215,7 +247,8 @@ export class CallEntities {
     if (!this.isRunningHere) return;
     this.isFlushing = false;
     this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.accept()));
-    // A nested call flushes this entity manager before it begins. Its own flushes count only if it succeeds.
+    // Records the flushed changes, except those of a nested call's own entity manager, which count only once that call has succeeded. A
+    // nested call also flushes `this.em` before it begins, and those changes count now.
     if (em === this.em || this.around.current() === this)
       for (const changeSet of uow.getChangeSets()) this.handOver?.recordChange(changeSet);
   }
@@ -225,7 +258,7 @@ export class CallEntities {
   }
 
   /**
-   * Runs after the last flush, inside the transaction.
+   * Gives the caller's collections back, and checks that no change gets lost. It runs after the last flush, inside the transaction.
    *
    * @throws {LockConfigurationError} the commit would lose a change.
    */
@@ -240,12 +273,13 @@ export class CallEntities {
     if (this.refusal !== undefined) throw this.refusal;
   }
 
-  /** Runs after the commit, or the release of its savepoint. */
+  /** Passes the call's entities to the caller's entity manager. It runs after the commit, or after the release of the call's savepoint. */
   keep(whenFree: WhenFree): void {
     const { caller, refresh, handOver, parent } = this;
     refresh?.end();
     for (const [entity, { state }] of this.saved) setManager(entity, state.manager ?? caller);
-    // The call has deleted them, or has found them a new owner. `computeChangeSets()` puts orphans on the second stack.
+    // The caller's pending orphans are unscheduled, because the call has deleted them or given them a new owner. The remove stack is
+    // cleaned too, because `computeChangeSets()` puts orphans there.
     const unit = caller.getUnitOfWork(false);
     for (const stack of [unit.getOrphanRemoveStack(), unit.getRemoveStack()])
       for (const entity of this.orphans) stack.delete(entity);
@@ -254,21 +288,23 @@ export class CallEntities {
       handOver?.run(refresh?.gone ?? [], whenFree);
   }
 
-  /** Runs after the rollback, when the method has ended. */
+  /** Restores the caller's entities to their state before the call. It runs after the rollback, when the method has ended. */
   undo(): void {
-    // Its late work finds none of the caller's entities there.
+    // The call's identity map is cleared, so that work that outlives the call finds none of the caller's entities there.
     this.em?.getUnitOfWork(false).clear();
     this.ownCollections?.putBack();
     for (const entity of this.insertedRefs.flatMap((ref) => ref.deref() ?? [])) {
       this.inserted.get(entity)?.restore();
-      // The caller may store the entity after all, and its orphans must then go to an entity manager that still flushes.
+      // The entity moves to the caller's entity manager. The caller may persist it after all, and its orphans must then go to an entity
+      // manager that still flushes.
       if (managerOf(entity) && !this.caller.global) setManager(entity, this.caller);
     }
     for (const [entity, saved] of this.saved) {
       const wasDeleted = saved.state.wasManaged && !isManaged(entity);
       saved.restore();
       forgetRestored(entity);
-      // `em.transactional()` takes a deleted entity out of the entity manager around it at the flush.
+      // An entity whose deletion was rolled back returns to the caller's identity map. A flush inside `em.transactional()` has removed it
+      // from there.
       if (wasDeleted) saved.state.manager?.getUnitOfWork(false).getIdentityMap().store(entity);
     }
   }

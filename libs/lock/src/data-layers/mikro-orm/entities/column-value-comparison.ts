@@ -9,7 +9,11 @@ import {
   type Type,
 } from '@mikro-orm/core';
 
-/** @param ours - from a snapshot. The database may have rounded it since. */
+/**
+ * Whether two values of a column are equal once the database has stored them.
+ *
+ * @param ours - the value from an entity's snapshot. The database may have rounded it when it was stored.
+ */
 export function isSameValue(
   column: EntityProperty,
   ours: unknown,
@@ -26,10 +30,11 @@ export function isSameValue(
     );
   const { customType, embeddable, targetMeta, columnTypes: [type = ''] = [] } = column;
   if (embeddable === undefined && targetMeta !== undefined) {
-    // A driver gives a foreign key that is a date as text.
+    // If only one of the foreign keys is a `Date`, both are compared as dates, because a driver returns such a key as text.
     if (types.isDate(ours) !== types.isDate(theirs))
       return +new Date(ours as string) === +new Date(theirs as string);
-    // When MikroORM 6 sets the other side of a relation, it leaves a custom key unconverted.
+    // A key with a custom type may need converting first, because MikroORM 6 leaves it unconverted when it sets the other side of a
+    // relation.
     const isConverted =
       typeof ours !== 'object' || Array.isArray(ours) || ArrayBuffer.isView(ours) || types.isDate(ours);
     return (
@@ -45,7 +50,7 @@ export function isSameValue(
   try {
     return customType !== undefined && isSameByType(customType, ours, theirs, platform);
   } catch {
-    // A type that converts in SQL may not read what it sends.
+    // The values count as different if the custom type throws. A type that converts in SQL may be unable to read the value that it sends.
     return false;
   }
 }
@@ -54,7 +59,10 @@ function isJson({ embeddable, customType, columnTypes: [type = ''] = [] }: Entit
   return embeddable !== undefined || type.startsWith('json') || customType instanceof JsonType;
 }
 
-/** Whether a driver's value may be JSON as text or a string in JSON, as `'1'` may. Only MikroORM's conversion tells. */
+/**
+ * Whether the driver's value for a JSON column is ambiguous: `'1'` may be the JSON text of a number, or an already parsed string. Only
+ * MikroORM's conversion can tell.
+ */
 export function isAmbiguous(column: EntityProperty, value: unknown): boolean {
   return typeof value === 'string' && isJson(column) && typeof parsed(value) !== 'object';
 }
@@ -63,13 +71,13 @@ export function isNull(value: unknown): value is null | undefined {
   return value === null || value === undefined;
 }
 
-/** The values of the columns of a key, which MikroORM has in lists or objects. */
+/** Flattens a primary or foreign key into the values of its columns. MikroORM keeps composite keys in arrays or objects. */
 export function partsOf(key: unknown): unknown[] {
   const isSingle = typeof key !== 'object' || key === null || types.isDate(key) || ArrayBuffer.isView(key);
   return isSingle ? [key] : Object.values(key).flatMap(partsOf);
 }
 
-/** The same text for each form of one key. */
+/** Turns a primary or foreign key into a string that is the same for all forms of the key, such as an array and an object. */
 export function hashOf(key: unknown): string {
   if (typeof key !== 'object') return `${key as string}`;
   return partsOf(key)
@@ -77,7 +85,7 @@ export function hashOf(key: unknown): string {
     .join('\0');
 }
 
-/** JSON with sorted keys. */
+/** Serializes a value as JSON with sorted keys, so that the order of keys doesn't affect a comparison. */
 function textOf(value: unknown): string {
   return JSON.stringify(value, (_key, each: unknown) => {
     if (typeof each === 'bigint' || (typeof each === 'number' && !Number.isFinite(each))) return String(each);
@@ -86,7 +94,10 @@ function textOf(value: unknown): string {
   });
 }
 
-/** A snapshot has JSON as text, and so have some drivers. */
+/**
+ * Parses a string as JSON, and returns any other value, or invalid JSON, unchanged. MikroORM's snapshots and some drivers have JSON as
+ * text.
+ */
 function parsed(value: unknown): unknown {
   try {
     return typeof value === 'string' ? JSON.parse(value) : value;
@@ -95,7 +106,7 @@ function parsed(value: unknown): unknown {
   }
 }
 
-/** Whether a column of this type makes `theirs` of `ours`. */
+/** Whether a column of this SQL type stores `ours` as `theirs`. For example, `numeric(10,2)` stores 2.5 as 2.50. */
 function isStoredAs(type: string, ours: unknown, theirs: unknown, platform: Platform): boolean {
   if (types.isDate(ours) && types.isDate(theirs)) {
     const usual = /^(datetime|timestamp)$/.test(type) ? platform.getDefaultDateTimeLength() : 3;
@@ -104,7 +115,7 @@ function isStoredAs(type: string, ours: unknown, theirs: unknown, platform: Plat
     return +theirs % unit === 0 && Math.abs(+ours - +theirs) < unit;
   }
   if (typeof ours === 'object' || typeof theirs === 'object') return false;
-  // MySQL has 0 and 1, and a join leaves those in the snapshot.
+  // Booleans are compared by truthiness, because MySQL returns 0 and 1, and a joined query leaves those numbers in the entity's snapshot.
   if (typeof ours === 'boolean' || typeof theirs === 'boolean') return Boolean(ours) === Boolean(theirs);
   if (type === 'uuid') return hashOf(ours).toLowerCase() === theirs;
   if (/^char(acter)?\(/.test(type)) return hashOf(ours).trimEnd() === hashOf(theirs).trimEnd();
@@ -113,7 +124,10 @@ function isStoredAs(type: string, ours: unknown, theirs: unknown, platform: Plat
   return withoutLastZeros(hashOf(ours)) === withoutLastZeros(hashOf(theirs));
 }
 
-/** A loop, because a pattern for the zeros would start again at each one. */
+/**
+ * Removes the trailing zeros of a decimal's fraction. It uses a loop, because a regular expression would start again at each zero, and take
+ * quadratic time.
+ */
 function withoutLastZeros(decimal: string): string {
   if (!/\.\d*$/.test(decimal)) return decimal;
   let end = decimal.length;
@@ -121,14 +135,18 @@ function withoutLastZeros(decimal: string): string {
   return decimal.slice(0, decimal[end - 1] === '.' ? end - 1 : end);
 }
 
-/** A type that encrypts with a random IV sends another value each time, so only its converted values can be compared. */
+/**
+ * Compares two database values by means of the column's custom type. A type that encrypts with a random IV sends another value each time,
+ * so for such a type the decrypted values are compared.
+ */
 function isSameByType(
   type: Type<unknown, unknown>,
   ours: unknown,
   theirs: unknown,
   platform: Platform,
 ): boolean {
-  // It compares floats. That helps only where the database has rounded our value.
+  // `DecimalType` compares as floats, which can hide a difference. So it is used only if our value has more decimals, which the database
+  // may have rounded.
   const scaleOf = (value: unknown): number => hashOf(value).split('.')[1]?.length ?? 0;
   if (type instanceof DecimalType && scaleOf(ours) <= scaleOf(theirs)) return false;
   if (type.compareValues !== undefined) return type.compareValues(ours, theirs);
@@ -136,6 +154,6 @@ function isSameByType(
   const [one, other] = [ours, theirs].map((value) => type.convertToJSValue(value, platform));
   const sent = (value: unknown): string => textOf(type.convertToDatabaseValue(value, platform));
   if (sent(one) === sent(one)) return sent(one) === sent(other);
-  // Objects with only #private fields are always deep-equal.
+  // Values that serialize to `{}` count as different, because objects with only #private fields are always deep-equal.
   return isDeepStrictEqual(one, other) && textOf(one) === textOf(other) && textOf(one) !== '{}';
 }

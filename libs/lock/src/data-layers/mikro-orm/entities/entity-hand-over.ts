@@ -1,7 +1,7 @@
 /**
- * After a commit, the caller gets the entities that the call has loaded or created, as after `em.transactional()`. It may have another
- * object for one of those rows: the call had objects of its own, or other code has loaded the row meanwhile. Then the caller's object
- * takes the new values, and the call's object becomes an alias of it, so that a change to either is flushed.
+ * After a commit, gives the caller the entities that the locked call has loaded or created, as `em.transactional()` does. The caller may
+ * already have another object for one of those rows: the call had an identity map of its own, or other code has loaded the row meanwhile.
+ * Then the caller's object takes the new values, and the call's object becomes an alias of it, so that a change to either is flushed.
  */
 import { wrap, type ChangeSet, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -27,15 +27,18 @@ import {
 import { saveLoadRecords } from './refresh/load-recorder.js';
 import { EntityMerger } from './entity-merger.js';
 
-/** Runs work when no other call uses these entities. */
+/** Runs work as soon as no other locked call uses these entities. */
 export type WhenFree = (entities: readonly object[], work: () => void) => void;
 
 export class HandOver {
-  /** The entities that the call has deleted, with their rows. An orphan whose key contains its owner has no key after the flush. */
+  /**
+   * The entities that the call has deleted, each with the key of its row. The key is saved, because an orphan whose primary key contains
+   * its owner has no key after the flush.
+   */
   private readonly deleted = new Map<object, unknown>();
   /** The properties that the call has updated, per entity. */
   private readonly updated = new WeakMap<object, Set<string>>();
-  /** Those entities whose rows the caller had. The method may clear its identity map. */
+  /** The updated entities for whose rows the caller has an object. They are kept here, because the method may clear its identity map. */
   private readonly known = new Set<object>();
   private rows: ReadonlyMap<unknown, object> | undefined;
 
@@ -67,7 +70,7 @@ export class HandOver {
     }
   }
 
-  /** The call's objects that its caller doesn't have. */
+  /** The call's stored entities that are not in the caller's identity map. */
   private get entities(): readonly object[] {
     const ofCaller = new Set(entitiesOf(this.caller));
     return [
@@ -77,7 +80,11 @@ export class HandOver {
     ];
   }
 
-  /** @throws {LockConfigurationError} the caller's next flush would overwrite what the call has written through another object. */
+  /**
+   * Checks that the caller and the call have not changed the same property in two objects of one row.
+   *
+   * @throws {LockConfigurationError} the caller's next flush would overwrite what the call has written.
+   */
   check(): void {
     const updated = [...this.known, ...entitiesOf(this.em)].filter(
       (entity) => this.updated.has(entity) && !this.isShared(entity),
@@ -97,18 +104,23 @@ export class HandOver {
     }
   }
 
-  /** @param gone - the caller's entities whose rows were deleted before the lock */
+  /**
+   * Merges the call's entities into the caller's entity manager, and removes those that the call has deleted.
+   *
+   * @param gone - the caller's entities whose rows were deleted before the lock
+   */
   run(gone: Iterable<object>, whenFree: WhenFree): void {
     const { caller, entities } = this;
     if (entities.length + this.deleted.size === 0) return;
     const unit = caller.getUnitOfWork(false);
     const [ours, theirs] = [byRowKey(entities), byRowKey(this.deleted.size === 0 ? [] : entitiesOf(caller))];
     for (const entity of gone) if (ours.has(rowKeyOf(entity))) unit.getIdentityMap().delete(entity);
-    // Those that are managed again were inserted again, or their deletion was rolled back.
+    // A deleted entity that is managed again is skipped: it was inserted again, or its deletion was rolled back.
     const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
     for (const stack of [unit.getPersistStack(), unit.getRemoveStack()])
       for (const [entity] of deleted) stack.delete(entity);
-    // The caller's object for such a row may be its replacement, which the call has inserted.
+    // The caller's object for a deleted row stays if the call still manages it. It is then a replacement with the same key, which the call
+    // has inserted.
     const stillManaged = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
     const ownDeleted = deleted
       .flatMap(([entity, row]) => theirs.get(entity) ?? theirs.get(row) ?? [])
@@ -128,7 +140,8 @@ export class HandOver {
       }
       for (const twin of twins) {
         const own = merge.ownOf(twin);
-        // A call that had the entity meanwhile may have newer values.
+        // Properties whose stored value has changed since `before` are not overwritten. Another call has used the entity meanwhile, and may
+        // have newer values.
         if (isLoaded(twin))
           this.takeValues(
             merge,
@@ -140,7 +153,7 @@ export class HandOver {
       }
       for (const twin of twins) takeCollections(merge, twin);
       for (const twin of twins) makeAlias(twin, merge.ownOf(twin));
-      // Last, because it also clears the relations that still refer to the entity.
+      // The deleted entities are removed last, because `unsetIdentity()` also clears the relations that still refer to them.
       for (const own of ownDeleted) {
         const successor = merge.ownOf(own);
         unit.unsetIdentity(own);
@@ -156,7 +169,8 @@ export class HandOver {
     const news = merge.newsOf(own, twin).filter(({ name }) => !newer.includes(name));
     const isVersion = ({ name }: EntityProperty): boolean => versionsOf(own).includes(name);
     const isOvertaken = news.some((each) => !isVersion(each) && updated?.has(each.name) !== true);
-    // The old version makes the caller's flush fail, if another writer has changed the row.
+    // Decides whether the caller's entity keeps its old `version` value, so that the caller's flush fails its optimistic lock if another
+    // writer has changed the row.
     const keepsVersion =
       isLoaded(own) && (updated === undefined || (isOvertaken && merge.changesOf(own).length > 0));
     const taken = keepsVersion ? news.filter((each) => !isVersion(each)) : news;
@@ -166,7 +180,7 @@ export class HandOver {
   }
 }
 
-/** Brings the inverse side up to a relation that has referred to `old` before. */
+/** Updates the inverse side of a relation whose target has changed. `old` is the previous target. */
 function relateBack(entity: object, { name, inversedBy, targetMeta }: EntityProperty, old?: object): void {
   const target = targetOf(Reflect.get(entity, name));
   if (!inversedBy || target === old) return;
@@ -194,14 +208,14 @@ function takeCollections(merge: EntityMerger, twin: object): void {
       saveLoadRecords(theirs)(mine);
     }
     if (!mine.isInitialized()) continue;
-    // One that is not loaded, or only in part, shows what was added at least.
+    // If the call's collection is not fully loaded, it shows only which items to add. The caller's collection then keeps its other items.
     const isWhole = theirs.isInitialized() && !isPartial(theirs);
     const kept = String(mine.property.kind) === '1:m' ? mine.getItems(false) : (mine.getSnapshot() ?? []);
     merge.takeItems(mine, isWhole ? items : [...new Set([...kept, ...items])]);
   }
 }
 
-/** From now on, the properties of the twin are those of the own entity. */
+/** Makes `twin`, a second object of the same row, an alias of `own`: reads and writes of its properties go to `own` from now on. */
 function makeAlias(twin: object, own: object): void {
   const forward = (from: object, to: object, name: string, enumerable: boolean): boolean =>
     Reflect.defineProperty(from, name, {

@@ -35,7 +35,10 @@ import {
   writeProperty,
 } from './entity-state.js';
 
-/** An **own** entity is the one that the entity manager has for a row. A **twin** is another object of that row. */
+/**
+ * Merges values into the entities of one entity manager. An **own** entity is the object that the entity manager has for a row. A **twin**
+ * is another object of that row.
+ */
 export class EntityMerger {
   private known: Map<unknown, object> | undefined;
   private readonly changes = new Map<object, readonly string[]>();
@@ -46,7 +49,10 @@ export class EntityMerger {
     private readonly isRemoved: (entity: object) => boolean,
   ) {}
 
-  /** Made on demand, because most calls meet no twin. */
+  /**
+   * The entity manager's entities, by each key that identifies their rows. The map is built on demand, because most calls never meet a
+   * second object of a row.
+   */
   private get rows(): Map<unknown, object> {
     return (this.known ??= new Map(
       entitiesOf(this.em).flatMap((own) => namesOf(own).map((name) => [name, own])),
@@ -57,7 +63,7 @@ export class EntityMerger {
     return this.rows.get(namesOf(entity)[0]) ?? entity;
   }
 
-  /** Takes those entities as its own whose rows it lacks, and returns them. */
+  /** Adds those entities to the entity manager for whose rows it has no object yet, and returns them. */
   adopt(entities: Iterable<object>): readonly object[] {
     const unit = this.em.getUnitOfWork(false);
     const adopted = [...byRowKey(entities).values()].filter((entity) => !this.rows.has(namesOf(entity)[0]));
@@ -69,7 +75,7 @@ export class EntityMerger {
     return adopted;
   }
 
-  /** Replaces the twins in the relations of an entity. */
+  /** Makes the relations of an entity refer to the entity manager's own objects, instead of other objects of the same rows. */
   relate(entity: object): void {
     const ownOf = (each: object): object => this.ownOf(each);
     for (const property of propertiesOf(entity)) {
@@ -95,7 +101,7 @@ export class EntityMerger {
     }
   }
 
-  /** The properties of an own entity that the next flush writes. */
+  /** Returns the names of an entity's properties that the next flush would write. */
   changesOf(own: object): readonly string[] {
     const refersToNew = ({ name }: EntityProperty): boolean => {
       const target = targetOf(Reflect.get(own, name));
@@ -107,7 +113,10 @@ export class EntityMerger {
     ]);
   }
 
-  /** The properties that a twin has loaded, and in which it differs from what the own entity has read. No collection is among them. */
+  /**
+   * Returns the properties for which `twin`, a second object of the same row, has loaded another value than `own` has last read.
+   * Collections are left out.
+   */
   newsOf(own: object, twin: object): readonly EntityProperty[] {
     const [meta, loaded] = [metaOf(twin), loadedNamesOf(twin)];
     const compared = changesOf(this.em, own, dataOf(this.em, twin));
@@ -125,7 +134,10 @@ export class EntityMerger {
     });
   }
 
-  /** Gives an own entity these values of its twin, except where it has changes. A reference becomes loaded. */
+  /**
+   * Copies these properties into `own` from `twin`, a second object of the same row. Unflushed changes of `own` are kept. If `own` was only
+   * a reference, it becomes a loaded entity.
+   */
   takeValues(own: object, twin: object, properties: readonly EntityProperty[]): void {
     const changes = this.changesOf(own);
     if (!isLoaded(own)) load(own, twin);
@@ -145,26 +157,27 @@ export class EntityMerger {
       else writeProperty(own, property, theirs);
       setStored(own, property, storedValuesOf(twin));
       for (const key of keysOf(property)) if (loadedNamesOf(twin).has(key)) loadedNamesOf(own).add(key);
-      // The other side of a one-to-one relation may still refer to the twin.
+      // The other side of a one-to-one relation may still refer to `twin`, so it is pointed at `own`.
       if (target !== undefined && !isLoaded(target)) this.relate(target);
     }
   }
 
   /**
-   * Gives an own collection the items that the database has, with the changes that are not flushed yet.
+   * Gives a collection the items that the database has, and keeps the additions and removals that are not flushed yet.
    *
-   * @param stored - own entities
-   * @param isOrdered - whether their order counts. Otherwise the collection keeps its own, and new items come last.
+   * @param stored - the items that the database has, as this entity manager's own objects
+   * @param isOrdered - whether the order of `stored` counts. Otherwise the collection keeps its order, and new items come last.
    */
   takeItems(collection: Collection<object>, stored: readonly object[], isOrdered = false): void {
     const { mappedBy, kind } = collection.property;
     const snapshot = collection.getSnapshot();
-    // The caller has overwritten it without a read, so no stored item counts.
+    // A collection without a snapshot was overwritten without being loaded. It stays as it is, because its items replace all stored ones.
     if (snapshot === undefined) return;
     const [items, before, after] = [collection.getItems(false), snapshot, stored].map(
       (each) => new Set(each),
     );
-    // The snapshot of the inverse side is not kept up to date, so there the item decides.
+    // Whether an item's addition or removal is not flushed yet. For one-to-many, the item's own relation tells, because MikroORM doesn't
+    // keep the snapshot of such a collection up to date.
     const isChanged = (item: object): boolean =>
       this.isRemoved(item) ||
       (String(kind) === '1:m' ? this.isMoved(item, mappedBy) : items.has(item) !== before.has(item));
@@ -178,7 +191,10 @@ export class EntityMerger {
   }
 }
 
-/** All by which other objects may name the row of an entity: its primary key first, and then its target keys. */
+/**
+ * Returns all keys that identify an entity's row: the primary key first, and then the unique properties that relations use as their
+ * `targetKey`.
+ */
 function namesOf(entity: object): readonly unknown[] {
   const keys = targetKeysOf(entity).filter((key) => Reflect.get(entity, key) !== undefined);
   const [row, others] = [
@@ -202,9 +218,9 @@ function carryOver(
   }
 }
 
-/** Makes a reference an entity without values. */
+/** Turns the reference `own` into a loaded entity, with the class and the snapshot of `twin`. The values are copied afterwards. */
 function load(own: object, twin: object): void {
-  // A reference may have the base class of its entity.
+  // The class is corrected, because a reference may have been created with the base class of its entity.
   Object.setPrototypeOf(own, Object.getPrototypeOf(twin) as object);
   setLoaded(own, { ...storedValuesOf(twin), ...storedValuesOf(own) });
   for (const key of loadedNamesOf(twin)) loadedNamesOf(own).add(key);
@@ -214,7 +230,7 @@ function load(own: object, twin: object): void {
     if (isCollection(theirs)) newCollection(own, property);
     else if (isUnloadedRef(theirs)) writeProperty(own, property, scalarRefOf(own, property.name));
   }
-  // What hooks have added.
+  // Copies the unmapped properties that hooks have added to the loaded object.
   const known = metaOf(own).properties;
   for (const key of Object.keys(twin))
     if (!(key in known || key in own)) Reflect.set(own, key, Reflect.get(twin, key));
@@ -224,7 +240,10 @@ function isUnloadedRef(value: unknown): boolean {
   return value instanceof ScalarReference && !value.isInitialized();
 }
 
-/** Keeps the entity's `Ref` of a scalar, because code may hold it. */
+/**
+ * Returns the `Ref` for a scalar property, with the value if one is given. An existing `Ref` is reused, because the application may hold
+ * it.
+ */
 function scalarRefOf(entity: object, name: string, ...value: [] | [unknown]): ScalarReference<unknown> {
   const old: unknown = Reflect.get(entity, name);
   const ref = old instanceof ScalarReference ? old : new ScalarReference();

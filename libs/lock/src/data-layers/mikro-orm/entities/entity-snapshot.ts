@@ -30,7 +30,11 @@ export class SavedEntity {
     return this.properties.find(({ property }) => property.name === name);
   }
 
-  /** Keeps what other code has done to a property since `before`, as if that had happened before the entity was saved. */
+  /**
+   * Updates the saved state with a change that code outside the locked call has made, so that `restore()` keeps that change.
+   *
+   * @param before - the property as it was before the change
+   */
   keep(before: SavedProperty, isRead: boolean): void {
     const saved = this.get(before.property);
     if (saved !== undefined && (isRead || before.isEmpty)) {
@@ -43,7 +47,8 @@ export class SavedEntity {
   }
 
   restore(): void {
-    // Before the properties, which need the snapshot, and after them, because their setters mark the entity as changed.
+    // MikroORM's internal state is restored twice. The properties need its snapshot first, and their setters then mark the entity as
+    // changed.
     this.state.restore();
     for (const property of this.properties) property.restore();
     this.state.restore();
@@ -55,10 +60,10 @@ export class SavedEntity {
 
 export class SavedProperty {
   private value: unknown;
-  /** What was in the objects inside the value, such as those of JSON. */
+  /** The saved contents of the value and of the objects inside it, such as JSON, so that changes in place can be undone. */
   private contents: Contents | undefined;
   private readonly members: SavedMembers | undefined;
-  /** Whether the value had not been loaded. */
+  /** Whether the property was not loaded when it was saved. */
   readonly isEmpty: boolean;
 
   constructor(
@@ -91,7 +96,7 @@ export class SavedProperty {
     return this.contents !== undefined && this.value !== Reflect.get(this.entity, this.property.name);
   }
 
-  /** Whether nothing has happened to the property between the two moments. */
+  /** Whether two saved states of the same property are equal. */
   equals(other: SavedProperty): boolean {
     const partsOf = ({ value, contents, members, stored, property }: SavedProperty): unknown[] =>
       members
@@ -100,7 +105,7 @@ export class SavedProperty {
     return isSameList(partsOf(this), partsOf(other));
   }
 
-  /** Whether the property was read from the database since, or flushed. */
+  /** Whether the property has been read from the database, or flushed, since it was saved. */
   get wasSynced(): boolean {
     const stored = storedValuesOf(this.entity);
     return (
@@ -136,12 +141,15 @@ export class SavedProperty {
   }
 }
 
-/** The items of a collection. */
+/** The saved items and state of a collection, which a rollback restores. */
 class SavedMembers {
   items: readonly object[];
   private isDirty: boolean;
   private readonly isLoaded: boolean;
-  /** MikroORM replaces it with each read and flush. Undefined if the collection was overwritten without a read. */
+  /**
+   * MikroORM's array of the stored items. Each read and flush replaces the array, so its identity reveals those. Undefined if the
+   * collection was overwritten without being loaded.
+   */
   private readonly snapshot: readonly object[] | undefined;
   private readonly stored: readonly object[];
   private readonly restoreLoadRecords: ((to: Collection<object>) => void) | undefined;
@@ -178,7 +186,8 @@ class SavedMembers {
   restore(property: EntityProperty): void {
     let { collection } = this;
     const isOverwritten = this.snapshot === undefined;
-    // Only a new collection gets back into these two states.
+    // A collection can't return to being unloaded, or to being overwritten without a load. For these two states, a new collection is
+    // created.
     if (isOverwritten ? this.wasSynced : this.isLoaded !== collection.isInitialized()) {
       collection = newCollection(collection.owner, property);
       if (isOverwritten) collection.set([]);
@@ -190,7 +199,10 @@ class SavedMembers {
 
 type Contents = Map<object, readonly unknown[]>;
 
-/** Objects are put back in place, because a copy would break a class with private fields. */
+/**
+ * Saves the contents of a value and of each object inside it, apart from entities, collections and buffers. They are later restored in
+ * place, because a copy would break a class with private fields.
+ */
 function contentsOf(value: unknown, found?: Contents): Contents | undefined {
   const isOpaque = typeof value !== 'object' || value === null || ArrayBuffer.isView(value);
   if (isOpaque || Utils.isEntity(value, true) || isCollection(value) || found?.has(value)) return found;
@@ -200,7 +212,7 @@ function contentsOf(value: unknown, found?: Contents): Contents | undefined {
   return all;
 }
 
-/** All that is in an object, as a flat list. */
+/** Returns the direct contents of an object as a flat list: for example, the items of an array, or the keys and values of a map. */
 function contentOf(object: object): readonly unknown[] {
   if (types.isDate(object)) return [object.getTime()];
   if (object instanceof ScalarReference) return [object.unwrap()];

@@ -14,7 +14,7 @@ export function trackCommit<T>(unit: UnitOfWork, commit: () => Promise<T>): Prom
   return commit().finally(() => committing.delete(unit));
 }
 
-/** Records that a flush waits for a call, so that the call doesn't wait for the flush. */
+/** Records that a flush is waiting for a locked call, so that the call doesn't wait for the flush in turn, which would deadlock. */
 export function trackWaitingFlush(unit: UnitOfWork, wait: Promise<void>): Promise<void> {
   heldBack.add(unit);
   return wait.finally(() => heldBack.delete(unit));

@@ -1,7 +1,7 @@
 /**
- * The versions that the application has checked with `lockVersion`. While an entity has such a version, the refresh leaves that version
- * alone, so an update after another writer fails as in `em.transactional()`. The entity's own update gives it a new version, which ends
- * the protection. A rollback brings back both.
+ * Tracks the entity versions that the application has checked with `lockVersion`. A locked call reads its caller's entities again, but
+ * leaves a checked version alone, so an update after another writer fails as in `em.transactional()`. The entity's own update gives it a
+ * new version, which ends the protection. A rollback brings back the old version and its protection.
  *
  * `em.refresh()` also replaces a checked version, and on MikroORM 7 an ordinary `em.find()` may. Suppose that a request has loaded version
  * 1, and another writer stores version 2 before the call gets its lock:
@@ -18,7 +18,10 @@ import { hashOf } from './column-value-comparison.js';
 
 type Version = number | Date;
 
-/** Per entity and checked version: the newer version that a refresh has found in the row, if any. */
+/**
+ * The versions that the application has checked with `lockVersion`, per entity. Each maps to the newer version that a locked call has since
+ * found in the row, if any.
+ */
 const checks = new WeakMap<object, Map<string, Version | undefined>>();
 
 function versionOf(entity: object): Version {

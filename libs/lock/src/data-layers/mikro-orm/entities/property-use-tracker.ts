@@ -17,10 +17,10 @@ import { isCollection, isNew, propertiesOf } from './entity-state.js';
  */
 export type UseListener = (entity: object, property: EntityProperty, isEdit: boolean) => void;
 
-/** The getters, collections and `Ref`s that report already. */
+/** The getters, collections and `Ref`s that already report their uses, so that none is wrapped twice. */
 const reporting = new WeakSet<object>();
 
-/** The listener of each entity, and the values of those properties that were plain ones. */
+/** For each tracked entity: its listener, and the values of the plain properties that were replaced with accessors. */
 const reports = slotOf<{
   readonly entity: object;
   readonly listener: UseListener;
@@ -47,7 +47,10 @@ export function reportUses(entity: object, listener: UseListener): void {
 
 type Descriptor = TypedPropertyDescriptor<unknown>;
 
-/** Per property: the last descriptor that was wrapped, and its wrapper. All entities share it, which saves two functions each. */
+/**
+ * A cache, per property, of the last descriptor that was wrapped and of its wrapper. Entities share the wrapper, which saves two functions
+ * per entity and property.
+ */
 const wrappers = new WeakMap<EntityProperty, readonly [Descriptor | undefined, Descriptor]>();
 
 function wrapProperty(entity: object, property: EntityProperty): void {
@@ -86,7 +89,8 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
     report?.listener(report.entity, property, false);
     if (report && own?.writable === true) return void (report.values[name] = value);
     if (own !== undefined) return own.set?.call(this, value);
-    // The first value makes the property: as a plain one, or through a setter of the class.
+    // The entity had no such property of its own. So the wrapper is removed, the assignment creates a plain property or calls the setter of
+    // the class, and the result is wrapped again.
     Reflect.deleteProperty(this, name);
     Reflect.set(this, name, value);
     wrapProperty(this, property);
@@ -95,12 +99,18 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
   return { get, set, enumerable: own?.enumerable === true, configurable: true };
 }
 
-/** Whether an object has got an accessor from an entity, as by `Object.create()`. Its values are its own, unlike those of a proxy. */
+/**
+ * Whether `object` is a copy that has got the entity's accessor, as by `Object.create(entity)`. A write to a copy must not change the
+ * entity. A proxy of the entity is no copy.
+ */
 function isCopy(object: object, entity: object, name: string): boolean {
   return object !== entity && !(types.isProxy(object) && Object.hasOwn(object, name));
 }
 
-/** Code can keep a collection across an `await`, as in `tags.add(await …)`. The entity's accessor misses that change. */
+/**
+ * Makes a collection report its own changes. The entity's accessor is not enough: in `user.tags.add(await …)`, the accessor runs before the
+ * `await`, and the change comes after it.
+ */
 function wrapCollection(
   collection: Collection<object>,
   property: EntityProperty,
@@ -109,19 +119,23 @@ function wrapCollection(
   reporting.add(collection);
   for (const name of ['add', 'hydrate', 'remove', 'removeAll', 'set'])
     before(collection, name, (args) => (listener(collection.owner, property, true), args));
-  // A collection that is not loaded remembers its count, and the refresh can't reset that.
+  // Makes `loadCount()` of an unloaded collection query the database each time. MikroORM caches that count, and the library can't reset it
+  // when it updates the entity after taking a lock.
   before(collection, 'loadCount', ([options = {}]) => [
     typeof options === 'object' ? { refresh: !collection.isInitialized(), ...options } : options,
   ]);
 }
 
-/** The methods whose result or effect depends on all items. The iterator and `length` use the first two. */
+/** The methods of a collection whose result or effect depends on all its items. The iterator and `length` use `getItems` and `count`. */
 const READS =
   'getItems count contains exists filter find indexBy isEmpty loadCount loadItems map reduce removeAll set slice'.split(
     ' ',
   );
 
-/** Runs a check before each read of a collection, until the returned function is called. MikroORM's own reads pass `false`. */
+/**
+ * Runs a check before each read of a collection, until the returned function is called. MikroORM's internal reads, such as
+ * `getItems(false)`, are recognized by their last argument, and are not checked.
+ */
 export function guardReads(collection: Collection<object>, check: () => void): () => void {
   const restores = READS.map((name) =>
     before(collection, name, (args) => (args.at(-1) === false || check(), args)),

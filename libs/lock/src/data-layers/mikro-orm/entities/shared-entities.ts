@@ -40,7 +40,10 @@ import { checkReplaced } from './refresh/outdated-value-guard.js';
 import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 import { waitForCall, waitForFlushes } from './wait-for-entities.js';
 
-/** Why a call is alone, and what its user can do. */
+/**
+ * The reasons why a locked call may get an empty identity map instead of its caller's entities, each with advice. They complete the error
+ * that is thrown if the method changes one of those entities.
+ */
 const ALONE = {
   global:
     'the global entity manager has it, which all requests share. Pass its id, or run the caller in a request context',
@@ -53,15 +56,18 @@ const ALONE = {
 const STRANGER =
   "its caller's entity manager doesn't have it, as after em.clear() or in a new request context. Pass its id";
 
-/** The transaction that a call joins. */
+/** An already open transaction in which a locked call runs as a savepoint. */
 export interface JoinedTransaction {
   readonly transaction: Transaction;
-  /** Whether each read of a locked call locks its rows. */
+  /**
+   * Whether each read of the locked call must lock its rows. On MySQL and MariaDB it must, if the transaction's snapshot is older than the
+   * lock.
+   */
   readonly locksReads: boolean;
   readonly failures: JoinedFailures | undefined;
 }
 
-/** One use of a property by code that may have changed it since. */
+/** A record that code has accessed an entity's property. It has the state before the access, so that a change can be detected later. */
 interface Use {
   readonly before: SavedProperty;
   readonly wasLoaded: boolean;
@@ -69,14 +75,20 @@ interface Use {
   isEdit: boolean;
 }
 
-/** Tracks the running calls of one ORM, and the entities that each call uses. It is a subscriber of that ORM, and makes flushes wait. */
+/**
+ * Tracks the running transactional calls of one ORM, and the entities that each call uses. As an event subscriber, it makes a flush wait
+ * while a parallel call uses the same entities.
+ */
 export class SharedEntities implements CallSurroundings {
   private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
-  /** The calls that have shared an entity. Some may have ended. */
+  /** For each entity, the locked calls that have shared it with their callers. Some of those calls may have ended. */
   private readonly users = slotOf<readonly CallEntities[]>();
   /** Number of running calls that share entities. While it is 0, no flush has to wait. */
   private sharing = 0;
-  /** The uses that are not settled yet. All are by one call, or by code outside every call. */
+  /**
+   * The property accesses that {@link settle} has not yet checked for changes. All come from the call `usesBy`, or all from code outside
+   * every call.
+   */
   private readonly uses = new Map<object, Map<EntityProperty, Use>>();
   private usesBy: CallEntities | undefined;
   private isQuiet = false;
@@ -87,12 +99,15 @@ export class SharedEntities implements CallSurroundings {
     return call;
   }
 
-  /** Runs work as code of no call. */
+  /** Runs work outside the async context of all locked calls, so that its changes to entities belong to none of them. */
   leave<T>(work: () => T): T {
     return this.calls.run(undefined, work);
   }
 
-  /** Runs a whole call, from before its transaction or savepoint until after it. */
+  /**
+   * Runs a transactional call, and keeps or undoes its changes to entities afterwards. `work` includes the begin and end of the call's
+   * transaction or savepoint.
+   */
   async run<T>(
     caller: EntityManager,
     joined: JoinedTransaction | undefined,
@@ -103,7 +118,7 @@ export class SharedEntities implements CallSurroundings {
     let isKept = false;
     try {
       const result = await this.calls.run(call, async () => {
-        // The call must see what its caller has changed in the same transaction.
+        // Inside an open transaction, the caller's changes are flushed first, because the locked call must see them.
         if (joined !== undefined && this.holderOf(membersOf(caller), call) === undefined)
           await flushBefore(call, joined);
         this.begin(call, caller, args);
@@ -112,13 +127,13 @@ export class SharedEntities implements CallSurroundings {
       isKept = true;
       return result;
     } finally {
-      // A subscriber may throw after the commit.
+      // The changes to entities are also kept if the call fails after its commit, as when a subscriber throws.
       this.end(call, isKept || (joined === undefined && call.transaction?.isCommitted === true));
     }
   }
 
   /**
-   * Waits until the entities of a caller are free, and makes their call.
+   * Waits until no parallel call uses the caller's entities, and then creates the entity tracking for a new call.
    *
    * A parallel call waits even if it has another key, because both calls would change the same objects. A parallel query doesn't wait: see
    * {@link settle}.
@@ -135,7 +150,8 @@ export class SharedEntities implements CallSurroundings {
       if (!(await waitForCall(holder, 'call', caller))) return alone(ALONE.busy);
     }
     const entities = this.quietly(() => entitiesFrom(caller));
-    // The objects show what that transaction has not committed yet. A wait could deadlock with its row locks.
+    // The call gets an empty identity map if an earlier call has used these entities in another transaction that is still open. The
+    // entities have uncommitted values of that transaction, and waiting for it could deadlock with its row locks.
     const isKeptBy = ({ transaction }: CallEntities): boolean =>
       transaction?.isOpen === true && transaction !== joined?.transaction;
     if (entities.some((entity) => this.users.get(entity)?.some(isKeptBy))) return alone(ALONE.busy);
@@ -159,7 +175,7 @@ export class SharedEntities implements CallSurroundings {
     }
   }
 
-  /** A running call that uses one of these entities, and is not around the given one. */
+  /** Finds a running call that uses one of these entities, other than `call` and the calls that enclose it. */
   private holderOf(entities: Iterable<object>, call: CallEntities | undefined): CallEntities | undefined {
     for (const entity of this.sharing === 0 ? [] : entities)
       for (const user of this.users.get(entity) ?? []) if (isBeside(user, call)) return user;
@@ -188,12 +204,13 @@ export class SharedEntities implements CallSurroundings {
     };
     this.quietly(() => {
       const entities = [...call.saved.keys()];
-      // The rollback of a call around this one has put the entities back already.
+      // If the enclosing call was rolled back, it has restored the entities already, so nothing is left to keep or undo.
       const isOrphan = call.parent?.state === 'undone';
       try {
         if (!isOrphan && isKept) call.keep(whenFree);
         else if (!isOrphan) call.undo();
-        // The method may have left work behind, and MikroORM has replaced the accessors of each entity that it has loaded.
+        // After a rollback, the tracking accessors are installed again, to catch changes by work that outlives the method. MikroORM has
+        // replaced the accessors of each entity that it has loaded.
         if (!isKept) for (const entity of entities) reportUses(entity, this.recordUse);
       } finally {
         call.end(isKept ? 'kept' : 'undone');
@@ -201,7 +218,11 @@ export class SharedEntities implements CallSurroundings {
     });
   }
 
-  /** @throws {LockConfigurationError} the flush would wait for ever, or lose a change. */
+  /**
+   * Makes a flush wait until no parallel locked call uses its entities.
+   *
+   * @throws {LockConfigurationError} the flush would wait for ever, or lose a change.
+   */
   beforeFlush({ em, uow }: FlushEventArgs): Promise<void> | undefined {
     checkReplaced(em.getUnitOfWork(false).getIdentityMap());
     return this.sharing === 0 ? undefined : trackWaitingFlush(uow, this.waitToFlush(em));
@@ -238,7 +259,10 @@ export class SharedEntities implements CallSurroundings {
 
   private readonly settleNow = (): void => this.quietly(() => undefined);
 
-  /** Saves a property before code uses it that is not free to change it. */
+  /**
+   * Called before each access to a tracked property. It saves the property's state if the running code must not change the entity, or if a
+   * parallel locked call uses the entity. {@link settle} later looks for a change.
+   */
   private readonly recordUse = (entity: object, property: EntityProperty, isEdit: boolean): void => {
     if (this.isQuiet) return;
     const call = this.current();
@@ -266,8 +290,8 @@ export class SharedEntities implements CallSurroundings {
   };
 
   /**
-   * Decides what becomes of the changes that came with the recorded uses. It runs before other code uses an entity, and at the latest in
-   * the next microtask.
+   * Checks the recorded property accesses for changes, and keeps or undoes each change. It runs before other code uses an entity, and at
+   * the latest in the next microtask. A call is "alone" if it got an empty identity map, and "beside" means parallel and outside.
    *
    * | the change was made by                       | it is                                                        |
    * | -------------------------------------------- | ------------------------------------------------------------ |
@@ -297,9 +321,11 @@ export class SharedEntities implements CallSurroundings {
           before.restore();
           continue;
         }
-        // `em.refresh()` also discards a change without a new value in the snapshot.
+        // A property that is back at its stored value also counts as set by a query, because `em.refresh()` discards a change without
+        // putting a new value into the snapshot.
         const isQuery = isRead || (holders.length > 0 && isAsStored(holders[0].caller, before));
-        // A call that is alone may have read what it rolls back later.
+        // A query of a call with its own identity map must not overwrite a loaded value here, because it may have read data that the call
+        // rolls back later.
         const isHarmful = (holder: CallEntities): boolean =>
           guard === undefined ? holder.isSetBack(before) : !before.isEmpty;
         if (isQuery && holders.some(isHarmful)) before.restore();
@@ -313,7 +339,10 @@ export class SharedEntities implements CallSurroundings {
   }
 }
 
-/** This flush precedes the call's savepoint. So on PostgreSQL its failure aborts the transaction, also if the call's error is caught. */
+/**
+ * Flushes the caller's changes before a call begins its savepoint, and records a failure. No savepoint protects this flush, so on
+ * PostgreSQL its failure aborts the transaction, even if the application catches the call's error.
+ */
 function flushBefore({ caller, node }: CallEntities, { failures }: JoinedTransaction): Promise<void> {
   return caller.flush().catch((error: unknown) => {
     const label = node?.label ?? 'a locked call';
@@ -322,18 +351,24 @@ function flushBefore({ caller, node }: CallEntities, { failures }: JoinedTransac
   });
 }
 
-/** Whether a call runs, and is not around the other call. */
+/** Whether `user` is a running call that is parallel to `call`: it is neither `call` itself, nor a call that encloses `call`. */
 function isBeside(user: CallEntities, call: CallEntities | undefined): boolean {
   return user.state === 'running' && call?.isInside(user) !== true;
 }
 
-/** Whether a property has its stored value, or a collection that a join has made. */
+/**
+ * Whether a property has no unflushed change: it has its stored value, or it is a clean collection, such as one that a joined query has
+ * made.
+ */
 function isAsStored(em: EntityManager, { entity, property: { name } }: SavedProperty): boolean {
   const value: unknown = Reflect.get(entity, name);
   return isCollection(value) ? !value.isDirty() : !changesOf(em, entity).includes(name);
 }
 
-/** Whether a change would be flushed, and is more than the other side of a relation. */
+/**
+ * Whether the application has changed a property on purpose. A collection counts only if one of its methods was called, and not if MikroORM
+ * has updated it as the other side of a relation. Any other property counts if a flush would write it.
+ */
 function isMeant(em: EntityManager, { entity, property }: SavedProperty, isEdit: boolean): boolean {
   if (!isCollection(Reflect.get(entity, property.name))) return changesOf(em, entity).includes(property.name);
   return isEdit;
@@ -350,7 +385,10 @@ function refusalOf(
   );
 }
 
-/** The loaded entities of this ORM among a method's arguments that its caller doesn't have. No flush would store their changes. */
+/**
+ * Returns the loaded entities of this ORM among a method's arguments that the caller's entity manager doesn't have. No flush would store
+ * changes to them.
+ */
 function strangersAmong(
   args: readonly unknown[],
   caller: EntityManager,
@@ -364,12 +402,15 @@ function strangersAmong(
   return given.filter((entity) => !known.has(entity));
 }
 
-/** The entities from which a flush of an entity manager starts. */
+/** Returns the entities in an entity manager's identity map, and those that are persisted but not flushed yet. */
 function membersOf(em: EntityManager): readonly object[] {
   return [...entitiesOf(em), ...em.getUnitOfWork(false).getPersistStack()];
 }
 
-/** Those, and the new entities that its flush would find through their relations. */
+/**
+ * Returns all entities that a flush of this entity manager would visit: the managed and persisted ones, and the new ones that their
+ * relations lead to.
+ */
 function entitiesFrom(em: EntityManager): readonly object[] {
   const entities = entitiesOf(em);
   const added = new Set<object>();
@@ -382,7 +423,10 @@ function entitiesFrom(em: EntityManager): readonly object[] {
   return added.size === 0 ? entities : [...new Set(entities)];
 }
 
-/** MikroORM 7 can drop such an entity from its identity map when it loads a row that refers to the entity. */
+/**
+ * Whether an entity's primary key contains a `Date`. MikroORM 7 can drop such an entity from its identity map when it loads a row that
+ * refers to the entity.
+ */
 function hasDateKey(entity: object): boolean {
   return metaOf(entity).primaryKeys.some((name) => propertyOf(entity, name)?.runtimeType === 'Date');
 }

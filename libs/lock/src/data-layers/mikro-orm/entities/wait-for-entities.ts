@@ -13,18 +13,19 @@ import { isBeingFlushed, metaOf } from '../private-members.js';
 import type { CallEntities } from './call-entities.js';
 import { isWriting } from './flush-tracker.js';
 
-/** Read at load, so that the fake timers of a test don't stop a call. */
+/** The timer functions are saved when this module is loaded, so that a test's fake timers don't stall a locked call. */
 const [nextTick, pause] = [setImmediate, setTimeout];
 
 /**
- * Resolves to true when the holder has ended, and to false if it may be waiting for the running code:
+ * Waits for a locked call that is using the entities that the running code needs. Resolves to true when that call has ended. Resolves to
+ * false if the two may be deadlocked:
  *
- * - It wants a key that the running code holds.
- * - It has used half of its `waitTime` for another key, whose holder may want one of ours. Only a call gives up then, because it can
- *   go on alone.
- * - Its query waits for a row that the transaction of `em` has locked.
+ * - The other call wants a lock key that the running code holds.
+ * - The other call has spent half of its `waitTime` waiting for another key, whose holder may want one of ours. Only a waiting call gives
+ *   up then, and no flush, because a call can go on with an empty identity map.
+ * - A query of the other call waits for a row that the transaction of `em` has locked.
  *
- * Nothing shows that its method awaits a promise of the waiter, so a long wait gets a warning.
+ * If the other call's method awaits the waiting code, nothing shows that deadlock. So a long wait logs a warning.
  */
 export async function waitForCall(
   { node, ended }: CallEntities,
@@ -69,10 +70,13 @@ export async function waitForCall(
 }
 
 const CHECK_INTERVAL_MS = 50;
-/** One question per second, as in PostgreSQL's own search for deadlocks. */
+/** The database is asked about blocked sessions at every 20th check. That is once per second, as in PostgreSQL's own deadlock detection. */
 const CHECKS_PER_QUESTION = 20;
 
-/** Whether a session with a fence waits for the transaction of `em`. MySQL and MariaDB end such a wait by `innodb_lock_wait_timeout`. */
+/**
+ * Asks PostgreSQL whether the transaction of `em` blocks a locked call, which is recognized by its use of the lock table. Always false on
+ * MySQL and MariaDB, which end such a wait by `innodb_lock_wait_timeout`.
+ */
 async function blocksLockedCall(em: EntityManager): Promise<boolean> {
   const tx = em.getTransactionContext<object>();
   if (tx === undefined || em.getPlatform().getDefaultSchemaName() === undefined) return false;
@@ -84,10 +88,11 @@ async function blocksLockedCall(em: EntityManager): Promise<boolean> {
 }
 
 /**
- * Waits for the running flushes of these entities, because MikroORM leaves an entity out of a second flush meanwhile. A failed flush has
- * no event, so this function polls. Resolves to false in a hook of such a flush.
+ * Waits for the running flushes of these entities, because MikroORM leaves an entity out of a second flush meanwhile. It polls, because a
+ * failed flush has no event. Resolves to false if it gives up, or if it is called from a hook of such a flush.
  *
- * @param mayBlock - whether the running code has a transaction, whose rows the flush may wait for. Then it gives up after 30 seconds.
+ * @param mayBlock - whether the running code has a transaction, whose row locks may block the flush. If so, the wait gives up after 30
+ *   seconds.
  */
 export async function waitForFlushes(
   em: EntityManager,
@@ -96,18 +101,22 @@ export async function waitForFlushes(
 ): Promise<boolean> {
   const unit = em.getUnitOfWork(false);
   const isFlushing = (): boolean => isWriting(unit) || entities.some(isBeingFlushed);
-  // A flush that has just passed its `beforeFlush` shows only after that.
+  // Waits for one turn of the event loop, because a flush that has just passed its `beforeFlush` event can't be detected earlier.
   await nextTick();
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
   while (!mayBlock && isWriting(unit)) await pause(2);
-  // An entity also keeps that flag for ever if its load has thrown.
+  // This wait has a time limit, also because MikroORM's mark of an entity that is being flushed stays for ever if the entity's load has
+  // thrown.
   const startedAt = performance.now();
   while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
   return !isFlushing();
 }
 
-/** MikroORM never flushes by itself inside a flush. That is its only public sign of one. */
+/**
+ * Whether the running code is inside a flush, as in a hook. The only public sign is that MikroORM never flushes automatically there. So
+ * this persists the entity in a throwaway fork, and asks whether that would flush.
+ */
 function isInsideFlush(em: EntityManager, entity: object): boolean {
   const unit = em.fork().getUnitOfWork(false);
   unit.persist(entity, undefined, { cascade: false });

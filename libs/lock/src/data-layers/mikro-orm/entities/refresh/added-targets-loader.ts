@@ -1,6 +1,6 @@
 /**
- * When another writer has added entities to a relation, the refresh loads them here. It loads the columns and relations that the caller's
- * original load requested, and runs hooks and subscribers.
+ * Loads the entities that another writer has added to a relation of the caller's entities. It loads the same columns and relations that the
+ * caller's original query requested, and runs hooks and subscribers.
  */
 import { FlushMode, wrap, type EntityManager, type EntityProperty } from '@mikro-orm/core';
 import {
@@ -35,7 +35,7 @@ import { chunksOf } from './changed-row-finder.js';
 export interface AddedTargets {
   readonly relation: Relation;
   readonly targets: readonly object[];
-  /** An entity that the relation had before. It shows what the caller has loaded of each. */
+  /** An entity that was in the relation before. It shows which columns and relations to load for the added entities. */
   readonly model: object | undefined;
 }
 
@@ -58,7 +58,10 @@ export async function loadAddedTargets(em: EntityManager, gains: readonly AddedT
   }
 }
 
-/** The load that has chosen the columns: that of the relation, or that of its earlier target. */
+/**
+ * Returns the recorded options whose `fields` and `exclude` apply to the added entities. They are those of the query that populated the
+ * relation, or else those with which an earlier entity of the relation was loaded.
+ */
 function sourceOf({ relation, model }: AddedTargets): Columns {
   return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;
 }
@@ -79,25 +82,26 @@ async function loadColumns(
   { fields, exclude }: Columns,
 ): Promise<void> {
   const { property, load, schema } = relation;
-  // MikroORM would leave out the whole relation for a path below it.
+  // Paths into a relation, such as `author.name`, are dropped from `exclude`, because MikroORM would leave out the whole relation for them.
   const isOwn = (path: string): boolean =>
     property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
   const earlier = isPopulated(relation) ? targets.filter(isLoaded) : [];
   const references = targets.filter((target) => !isLoaded(target));
-  // The filters may have changed since the load.
+  // Entities that the original filters don't find are loaded again without filters, because the filters may have changed since the original
+  // query.
   for (const filters of [load.filters, false]) {
     const options = { filters, schema, fields, exclude: exclude?.filter(isOwn) };
     const missing = references.filter((target) => !isLoaded(target));
     await find(em, missing, property, options);
     await loadMissing(em, earlier, property, options);
   }
-  // MikroORM 6 selects formulas in spite of `exclude`.
+  // Clears the excluded formula properties, which MikroORM 6 selects in spite of `exclude`.
   for (const each of property.targetMeta?.props ?? [])
     if (each.formula && exclude?.includes(each.name))
       for (const target of references) writeProperty(target, each, undefined);
 }
 
-/** Repeats what the load of a relation has populated below it. */
+/** Populates the nested relations that the original query requested. After `populate: ['books.tags']`, each added book gets its tags. */
 async function populateBelow(
   em: EntityManager,
   targets: readonly object[],
@@ -110,14 +114,20 @@ async function populateBelow(
     await populate(em, targets, hints, { ...columns, filters: load.filters, schema, where });
 }
 
-/** Repeats what the caller has populated of an earlier target in later queries. */
+/**
+ * Populates the added entities like `model`, an earlier entity of the relation, whose relations the caller may have populated in later
+ * queries.
+ */
 async function populateLike(em: EntityManager, targets: readonly object[], model: object): Promise<void> {
   const loads = metaOf(model).props.flatMap(({ name }) => loadRecordOf(model, name)?.load ?? []);
   for (const { hint, where, orderBy, filters, schema, fields, exclude, isUnknown } of loads)
     if (!isUnknown) await populate(em, targets, [hint], { where, orderBy, filters, schema, fields, exclude });
 }
 
-/** `em.populate()` takes the class of the first entity for all, and a subclass may lack a relation. */
+/**
+ * Populates relations with one `em.populate()` per entity class. That method uses the class of the first entity for all, and another
+ * subclass may lack a relation.
+ */
 async function populate(
   em: EntityManager,
   entities: readonly object[],
@@ -137,10 +147,16 @@ async function populate(
   }
 }
 
-/** A join would fill the caller's other objects anew, and a flush is the method's to make. */
+/**
+ * The options of the queries in this file. They use no join, which would overwrite the caller's other objects, and no automatic flush,
+ * because flushing is up to the locked method.
+ */
 const READ = { strategy: 'select-in', flushMode: FlushMode.COMMIT, disableIdentityMap: false };
 
-/** Gives partly loaded entities the chosen columns that they lack. A read of their other columns could replace objects that code holds. */
+/**
+ * Loads only the requested columns that partly loaded entities lack. Reading their other columns again could replace objects that the
+ * application holds, such as JSON values.
+ */
 async function loadMissing(
   em: EntityManager,
   targets: readonly object[],
@@ -169,7 +185,7 @@ async function loadMissing(
     const missing = missingOf(group[0]);
     if (missing.length === 0) continue;
     await find(em, group, property, { filters, schema, fields: missing });
-    // Otherwise `toJSON()` may show only the columns of this read.
+    // Resets the serialization to all requested fields. Otherwise `toJSON()` may show only the columns of the query above.
     for (const target of group) wrap(target).setSerializationContext({ fields } as never);
   }
 }

@@ -1,4 +1,7 @@
-/** Finds out which rows have changed. It reads plain rows, with the columns that each object has loaded, and changes no object. */
+/**
+ * Finds the entities whose rows another writer has changed. It reads plain rows, with the columns that each entity has loaded, and changes
+ * no entity.
+ */
 import {
   FlushMode,
   ScalarReference,
@@ -26,13 +29,13 @@ import { schemaOfRow } from './schema-resolver.js';
 export interface ChangedRow {
   readonly entity: object;
   readonly columns: readonly EntityProperty[];
-  /** The row as an object, which belongs to no entity manager of the application. */
+  /** A second entity object with the row's current values. It belongs to no entity manager of the application. */
   readonly twin: object;
 }
 
 /**
- * A refresh takes one query per this many rows of each entity class, and one per loaded to-many relation. PostgreSQL turns a list of
- * composite keys into nested conditions, and 10,000 exceed its stack.
+ * The most primary keys in one query that reads entities or their collections again. PostgreSQL turns a list of composite keys into nested
+ * conditions, and 10,000 of them exceed its stack.
  */
 const MAX_KEYS_PER_QUERY = 1_000;
 
@@ -44,13 +47,13 @@ export function chunksOf<T>(items: readonly T[]): T[][] {
 }
 
 export class ChangedRowFinder {
-  /** The row of each entity that still has one. */
+  /** The current row of each entity. Entities whose rows were deleted are missing. */
   readonly found = new Map<object, Data>();
   private readonly groups: (readonly [readonly object[], readonly EntityProperty[]])[] = [];
   private readonly isNullUndefined: boolean;
   private converter: EntityManager | undefined;
 
-  /** @param entities - loaded, and not new */
+  /** @param entities - the entities to check. Each must be loaded, and already stored in the database. */
   constructor(
     private readonly em: EntityManager,
     entities: readonly object[],
@@ -69,19 +72,27 @@ export class ChangedRowFinder {
     }
   }
 
-  /** Whether an entity knows a column's value. One that the request has inserted knows that its empty columns are NULL. */
+  /**
+   * Whether an entity has a value for a column that can be compared with the row. For an entity that the request has inserted, a column
+   * without a value is known to be NULL.
+   */
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
     if (mayBePartlyNull(column)) return !unloadedPropertiesOf(entity).includes(column.name);
-    // A join lists each formula as loaded, also if it has chosen other columns.
+    // A formula counts only if the entity is fully loaded, because a joined query marks each formula as loaded, even if it has selected
+    // other columns.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
       return !column.formula || unloadedPropertiesOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
     return flushed.get(entity) === 'inserted' && isComputed === false;
   }
 
-  /** @throws {LockConfigurationError} a row belongs to another class now. */
+  /**
+   * Reads the current rows of all entities into {@link found}.
+   *
+   * @throws {LockConfigurationError} another writer has changed a row's discriminator, so the row belongs to another class now.
+   */
   async read(): Promise<void> {
     for (const [entities, columns] of this.groups) {
       const rows = await this.select(entities, columns);
@@ -89,14 +100,18 @@ export class ChangedRowFinder {
         const row = rows.get(hashOf(keyOf(entity)));
         return row === undefined || !this.found.set(entity, row);
       });
-      // The database spells some keys otherwise than their entities do, such as a UUID in capitals.
+      // If a returned row has matched no entity, the unmatched entities are queried one by one. The database spells some keys differently
+      // from the entity, such as a UUID that was given in capitals.
       for (const entity of rows.size > entities.length - missing.length ? missing : [])
         for (const row of (await this.select([entity], columns)).values()) this.found.set(entity, row);
       await this.checkClass(entities);
     }
   }
 
-  /** With single-table inheritance, a writer can move a row to another class. A query for a subclass then misses that row. */
+  /**
+   * Throws if another writer has moved a row to another class of a single-table inheritance. A query for the old subclass misses such a
+   * row, so missing rows are looked up through the root class.
+   */
   private async checkClass(entities: readonly object[]): Promise<void> {
     const { root } = metaOf(entities[0]);
     const { discriminatorColumn: name, discriminatorMap: classes } = root;
@@ -112,7 +127,11 @@ export class ChangedRowFinder {
     }
   }
 
-  /** @param entities - of one class and schema */
+  /**
+   * Reads the given columns of the entities' rows, and returns the rows by the hash of their primary key.
+   *
+   * @param entities - must all have the same class and schema
+   */
   private async select(
     entities: readonly object[],
     columns: readonly EntityProperty[],
@@ -126,7 +145,7 @@ export class ChangedRowFinder {
     const joined = columns
       .filter(({ mappedBy }) => mappedBy)
       .map(({ name }) => ({ field: `${name}:ref`, strategy: 'joined' }));
-    // MikroORM 6.4 doesn't add the discriminator by itself.
+    // The discriminator column is selected explicitly, because MikroORM 6.4 doesn't add it.
     const kind = meta.props.filter(({ name }) => name === meta.root.discriminatorColumn);
     const rows: Data[] = await this.em
       .getDriver()
@@ -158,7 +177,7 @@ export class ChangedRowFinder {
             (isAmbiguous(column, row[column.name]) || differs(entity, column, row[column.name])),
         );
         if (suspects.length === 0) continue;
-        // A snapshot may have a value after MikroORM's conversions, so the row goes through them, too.
+        // The row is turned into an entity and compared again, because the snapshot may hold values that MikroORM has converted.
         const twin = twinOf(this.reader(), entity, row);
         const data = dataOf(this.em, twin);
         const columns = suspects.filter((column) =>
@@ -170,13 +189,16 @@ export class ChangedRowFinder {
     return changed;
   }
 
-  /** Empty for each row, or one twin would change the relations of another. */
+  /**
+   * Returns an empty entity manager for turning one row into an entity. It is cleared each time, or else one such entity would change the
+   * relations of another.
+   */
   private reader(): EntityManager {
     (this.converter ??= readerOf(this.em)).clear();
     return this.converter;
   }
 
-  /** Those entities that filters leave out now. The default is the active filters. */
+  /** Returns the entities whose rows MikroORM's filters now hide, as after a soft delete. By default, the active filters are used. */
   async hiddenOf(
     entities: readonly object[],
     filters: unknown = {},
@@ -186,7 +208,8 @@ export class ChangedRowFinder {
     for (const batch of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
-      // A filter throws without its arguments. The caller then passes them to each query, which always goes to the database.
+      // A filter that lacks its arguments throws, and is skipped. The application then passes the arguments with each query, and such a
+      // query always goes to the database.
       const condition = await em
         .applyFilters(nameOf(metaOf(batch[0])), {}, filters as never, 'read')
         .catch(() => undefined);
@@ -198,7 +221,10 @@ export class ChangedRowFinder {
   }
 }
 
-/** What an entity has read of a column. A snapshot lacks what no flush writes, such as versions and formulas, or has it outdated. */
+/**
+ * Returns the value that an entity has last read for a column. That is usually in the snapshot. Columns that no flush writes, such as
+ * versions and formulas, are missing or outdated there, so they are taken from the entity itself.
+ */
 function knownValueOf(entity: object, column: EntityProperty): unknown {
   const { name, version, persist, generated, mappedBy, embedded } = column;
   if (embedded !== undefined || !(version || persist === false || generated || mappedBy))
@@ -217,7 +243,7 @@ export function keyOf(entity: object): unknown {
   return wrap(entity, true).getPrimaryKey(true);
 }
 
-/** An empty entity manager in the transaction of `em`, which runs no hooks and no subscribers. */
+/** Creates an empty entity manager that reads in the transaction of `em`, and runs no hooks and no subscribers. */
 export function readerOf(em: EntityManager, withFiltersOf = em): EntityManager {
   const reader = withFiltersOf.fork({ cloneEventManager: true, flushMode: FlushMode.COMMIT });
   reader.setTransactionContext(em.getTransactionContext());

@@ -22,7 +22,7 @@ import type { ChangedRowFinder } from './changed-row-finder.js';
 export class CollectionRefresh {
   /** Per loaded collection, whether the caller has chosen its items with a condition. */
   readonly isChosen = new Map<Collection<object>, boolean>();
-  /** The collections that may lack another writer's items, because their load can't be repeated. */
+  /** The collections that may lack items added by another writer, because the query that loaded them can't be repeated. */
   readonly incomplete = new Set<Collection<object>>();
   readonly gains: AddedTargets[] = [];
 
@@ -48,8 +48,8 @@ export class CollectionRefresh {
   }
 
   /**
-   * Per collection, the items that stay though the condition of its load doesn't find them. The request itself has added or changed
-   * those, and the database still has them in the relation.
+   * Returns, for each collection, the items that stay although the collection's original condition no longer finds them. The request itself
+   * has added or changed those items, and the database still has them in the relation.
    */
   private async unmatchedOf(
     group: readonly Relation[],
@@ -63,7 +63,8 @@ export class CollectionRefresh {
           new Set(loadRecordOf(owner, property.name)?.found),
         ];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // Another writer has changed a column that its object lacks, or another row that the condition names.
+        // An item that the condition found at first, and that this request has not written, must have been changed by another writer: in a
+        // column that the entity hasn't loaded, or in another row that the condition refers to.
         const isChangedUnseen = (item: object): boolean =>
           atLoad.has(item) &&
           !flushed.has(item) &&
@@ -94,7 +95,7 @@ export class CollectionRefresh {
     const found = twins.map((twin) => this.merge.ownOf(twin));
     const lacksItems = found.slice(offset, offset + limit).some((item) => !known.has(item));
     this.isChosen.set(collection, !mayGain || load.where !== undefined);
-    // The caller has overwritten it without a read, so no stored item counts.
+    // A collection without a snapshot was overwritten without being loaded. It stays as it is, because its items replace all stored ones.
     if (collection.getSnapshot() === undefined) return;
     if (lacksItems && !mayGain) this.incomplete.add(collection);
     const stored = mayGain
@@ -124,8 +125,9 @@ export class CollectionRefresh {
   }
 
   /**
-   * Returns a function that takes out what later loads have added. MikroORM adds each entity that it loads to the other side of its
-   * relations, without regard to the condition of that collection. What a parallel task has added stays.
+   * Saves the items of the loaded collections, and returns a function that removes the items that queries have added since. MikroORM adds
+   * each entity that it loads to the other side of its relations, even if that collection's condition excludes the entity. Items that
+   * parallel code has added stay.
    */
   save(): (merge: EntityMerger) => void {
     const saved = [...this.isChosen.keys()].map((collection) => ({
@@ -153,7 +155,10 @@ export class CollectionRefresh {
   }
 }
 
-/** With those whose removal is not flushed yet. The snapshot of a one-to-many collection is not kept up to date. */
+/**
+ * Returns a collection's items, plus those whose removal is not flushed yet. For one-to-many, only the present items are returned, because
+ * MikroORM doesn't keep that snapshot up to date.
+ */
 function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
   const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);
   return new Set([...collection.getItems(false), ...removed]);

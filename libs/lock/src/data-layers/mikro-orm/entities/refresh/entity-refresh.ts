@@ -1,8 +1,8 @@
 /**
- * The caller may have loaded entities before the lock. After the fence, this updates them with what other writers have stored since. **An
- * object whose row is equal is left alone.**
+ * The caller may have loaded entities before the lock. Once the fencing token is written, this updates those entities with what other
+ * writers have stored since. **An object whose row is unchanged is left alone.**
  *
- * 1. Read the rows, and compare them by value (`rows.ts`).
+ * 1. Read the rows, and compare them by value (`changed-row-finder.ts`).
  * 2. Set the properties that differ. Changes that are not flushed yet stay, which MikroORM's `refresh()` would discard.
  * 3. Give each loaded collection the items that its condition finds now (`collection-refresh.ts`).
  * 4. Load the entities that are new in a relation (`added-targets-loader.ts`), and run `onLoad` for the rows that have changed.
@@ -36,20 +36,23 @@ import { SavedProperty } from '../entity-snapshot.js';
 export class EntityRefresh {
   /** The entities whose rows were deleted. */
   readonly gone = new Set<object>();
-  /** The entities whose rows another writer has changed, with the properties that they have got. */
+  /** The entities whose rows another writer has changed, each with the properties that the refresh has updated. */
   readonly overtaken = new Map<object, readonly SavedProperty[]>();
   readonly outdated: OutdatedValues;
   readonly items: CollectionRefresh;
-  /** The changed entities that the active filters leave out. */
+  /** The changed entities that MikroORM's active filters now hide, as after a soft delete. */
   private hidden: readonly object[] = [];
-  /** Values that only the method gets, before and after the refresh. */
+  /**
+   * The properties that have their new value only while the locked method runs, such as a version. Each pair is the state before and after
+   * the refresh, so that `end()` can restore the old value.
+   */
   private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
   private readonly gains: AddedTargets[] = [];
   private readonly merge: EntityMerger;
 
   /**
-   * @param em - that of the call, with the entities of its caller
-   * @param quietly - runs the library's own uses of the entities
+   * @param em - the locked call's entity manager, which has the entities of the caller
+   * @param quietly - runs work without counting its uses of entities as the application's
    */
   constructor(
     private readonly em: EntityManager,
@@ -87,7 +90,8 @@ export class EntityRefresh {
       quietly(() => dropAdded(new EntityMerger(em, this.isRemoved)));
     }
     this.hidden = await rows.hiddenOf([...this.overtaken.keys()]);
-    // A read by id then queries the database, which applies the filters.
+    // Marks the primary key of each filtered-out entity as not loaded. A `findOne()` by id then skips the identity map and queries the
+    // database, which applies the filters.
     for (const entity of this.hidden) loadedNamesOf(entity).delete(metaOf(entity).primaryKeys[0]);
     for (const [entity, taken] of this.overtaken) await this.runOnLoad(entity, taken);
   }
@@ -95,7 +99,8 @@ export class EntityRefresh {
   private async runOnLoad(entity: object, taken: readonly SavedProperty[]): Promise<void> {
     const { em, quietly } = this;
     if (!em.getEventManager().hasListeners(EventType.onLoad, metaOf(entity))) return;
-    // A hook that decodes a value in place must not decode it twice.
+    // The `onLoad` hooks run again, but their changes to properties that were not refreshed are undone. Otherwise a hook that decodes a
+    // value in place would decode it twice.
     const isOld = (each: EntityProperty): boolean =>
       each.persist !== false &&
       !each.mappedBy &&
@@ -109,7 +114,10 @@ export class EntityRefresh {
       if (!each.isEmpty && each.hasChanged && !each.wasSynced) quietly(() => each.restore());
   }
 
-  /** Empties each optional relation whose target another writer has hidden from the filters of its load, as by a soft delete. */
+  /**
+   * Sets an optional to-one relation to null if the filters of its original query now hide the target, as after another writer's soft
+   * delete.
+   */
   private async emptyHidden(rows: ChangedRowFinder): Promise<void> {
     const relations: Relation[] = [];
     for (const entity of rows.found.keys()) {
@@ -132,7 +140,10 @@ export class EntityRefresh {
     }
   }
 
-  /** A row that is gone reads as null, and a change to it throws. */
+  /**
+   * Removes an entity whose row was deleted from the identity map. A query for it then finds nothing, and a flush throws if the method has
+   * changed it.
+   */
   private forget(entity: object): void {
     const unit = this.em.getUnitOfWork(false);
     unit.getIdentityMap().delete(entity);
@@ -141,7 +152,10 @@ export class EntityRefresh {
     this.outdated.freeze(entity, 'deleted');
   }
 
-  /** A filter empties a relation in the object, though the row has the key. Such a relation stays empty, or becomes so. */
+  /**
+   * Adjusts the changed rows for MikroORM's filters, which leave a relation null although the row has a foreign key. If a filter hides the
+   * row's current target, an empty relation stays empty, and an optional one becomes empty.
+   */
   private async withoutFiltered(
     changes: readonly ChangedRow[],
     rows: ChangedRowFinder,
@@ -172,7 +186,7 @@ export class EntityRefresh {
       .filter(({ name }) => !clashes.includes(name))
       .map(({ name }) => ownerOf(entity, name));
     const isVersion = (name: string): boolean => versionsOf(entity).includes(name);
-    // With its old version, the flush of the caller's changes fails as it must.
+    // An entity with unflushed changes keeps its old version, so that flushing those changes fails the optimistic lock, as it must.
     const keepsVersion = merge.changesOf(entity).length > 0;
     const checked = hasCheckedVersion(entity) ? metaOf(entity).versionProperty : undefined;
     if (checked !== undefined) recordNewerVersion(entity, twin);
@@ -200,7 +214,8 @@ export class EntityRefresh {
           });
       }
       recordReplaced(before);
-      // A new version would defeat the caller's optimistic lock, and an unknown condition may have emptied the relation.
+      // Two kinds of new value are undone after the call: a version, which would defeat the caller's optimistic lock, and the target of a
+      // relation that the caller's unknown condition may have left empty on purpose.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))
         this.lent.push([before, after]);
       else if (load !== undefined || (model !== undefined && isLoaded(model)))
@@ -210,7 +225,10 @@ export class EntityRefresh {
     if (clashes.length > 0) this.outdated.freeze(entity, 'unflushed', clashes);
   }
 
-  /** After the commit, the caller gets back what was lent to the method, unless the call has written or checked it. */
+  /**
+   * After the commit, restores the values that were updated only for the locked method, such as versions. A value stays if the call has
+   * written it, or has checked it with `lockVersion`.
+   */
   end(): void {
     const isChecked = ({ entity, property }: SavedProperty): boolean =>
       property.version === true && hasCheckedVersion(entity);
@@ -219,13 +237,16 @@ export class EntityRefresh {
   }
 }
 
-/** As MikroORM does for a filtered target: the next flush leaves the key in the row. */
+/**
+ * Sets a relation to null in both the entity and its snapshot, as MikroORM does for a filtered target. So the next flush leaves the foreign
+ * key in the row.
+ */
 function setEmpty(entity: object, property: EntityProperty): void {
   writeProperty(entity, property, null);
   storedValuesOf(entity)[property.name] = null;
 }
 
-/** The relations of the embeddables in a property. */
+/** Returns the to-one relations inside the embeddables that a property holds. */
 function relationsInside(owner: object, { name, embeddable }: EntityProperty): Relation[] {
   const parts = Utils.asArray<object>(
     (embeddable && (Reflect.get(owner, name) as object | null)) ?? [],

@@ -1,8 +1,10 @@
 /**
- * Records each `joinAndSelect()` of a query builder as a load (`load-recorder.ts`), so that the refresh can repeat it. In doubt, its condition
- * counts as unknown, and the collection can't be reloaded. That is so if `where()` refers to the joined table, with `groupBy()`, and for a
- * join through a subquery. It is also so if the join's condition names a column with a custom type, or does more than compare the joined
- * columns with constants.
+ * Records how each `joinAndSelect()` of a query builder loads a relation, so that a locked call can read the relation again with the same
+ * condition (`load-recorder.ts`). The condition counts as unknown, and the collection can't be reloaded, in these cases:
+ *
+ * - `where()` refers to the joined table.
+ * - The query has a `groupBy()`, or joins through a subquery.
+ * - The join's condition names a column with a custom type, or does more than compare the joined columns with constants.
  */
 import { inspect } from 'node:util';
 import { Utils } from '@mikro-orm/core';
@@ -39,7 +41,8 @@ export function recordJoins(builder: {
       const exclude = leftOut
         .filter((each) => each.startsWith(`${path}.`) && !joins.some((join) => join.path === each))
         .map((each) => hint.field + each.slice(path.length));
-      // Deeper joins with a condition have their own records. A query builder applies no filters by itself.
+      // Nested joins with a condition are left out of this record, because they get records of their own. The record has `filters: false`,
+      // because a query builder applies no filters by itself.
       const isPlain = ({ field }: typeof hint): boolean =>
         joins.every(
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),
@@ -58,12 +61,15 @@ export function recordJoins(builder: {
   };
 }
 
-/** The schema among the arguments of a join. Without one, the join has that of its entity. */
+/** Returns the schema that was passed to a join, or undefined if the join just has the schema of its entity. */
 function schemaOfJoin({ schema, prop }: Join): string | undefined {
   return schema === prop.targetMeta?.schema ? undefined : schema;
 }
 
-/** A join's condition without its alias. Undefined unless it compares the joined entity's plain columns with plain values. */
+/**
+ * Returns a join's condition with the alias removed from its keys. Returns undefined unless the condition only compares plain columns of
+ * the joined entity with plain values.
+ */
 function conditionOf(join: Join, condition: object): Data | undefined {
   const isPlain = (value: unknown): boolean =>
     Array.isArray(value) || Utils.isPlainObject(value)
@@ -81,7 +87,10 @@ function conditionOf(join: Join, condition: object): Data | undefined {
   return parts.every((each) => each !== undefined) ? Object.fromEntries(parts) : undefined;
 }
 
-/** Whether the rest of a query may take rows from a join. It may if its condition names the join, or one of its columns. */
+/**
+ * Whether other parts of a query may remove rows from a joined collection. For example, `where()` may if it names the join's alias or one
+ * of its columns.
+ */
 function mayLeaveOut({ joins, cond, groupBy }: Query, join: Join): boolean {
   const text = inspect(cond, { depth: 12, maxStringLength: null, maxArrayLength: null });
   const words = new Set(text.replace(/["`]/g, '').match(/(?<![\w.])\w+/g));

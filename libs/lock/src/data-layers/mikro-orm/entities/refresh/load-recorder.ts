@@ -20,13 +20,16 @@ import {
 } from '../../private-members.js';
 import { groupBy, isCollection, isLoaded, targetsOf } from '../entity-state.js';
 
-/** The columns that a load has chosen. */
+/** The columns that a query has requested with `fields` or `exclude`. */
 export interface Columns {
   readonly fields?: readonly string[];
   readonly exclude?: readonly string[];
 }
 
-/** Options of `em.populate()`. Conditions and names begin at the owner of the relation. */
+/**
+ * The options of `em.populate()`. Their conditions and paths are relative to the entity that owns the relation, as in `{ books: { year:
+ * 2020 } }`.
+ */
 export interface LoadOptions extends Columns {
   readonly where?: unknown;
   readonly populateFilter?: unknown;
@@ -38,27 +41,35 @@ export interface LoadOptions extends Columns {
 
 export interface Load extends LoadOptions {
   readonly hint: Hint;
-  /** Whether it had a condition that can't be repeated. */
+  /** Whether the query had a condition that can't be repeated, such as raw SQL on MikroORM 6. */
   readonly isUnknown?: boolean;
   readonly isJoined?: boolean;
   readonly period?: FilterPeriod;
 }
 
-/** The time in which the filters of an entity manager stay the same. At its end, it gets a fork that keeps them. */
+/**
+ * A period in which an entity manager's filters stay the same. When they change, `em` is set to a fork with the old filters, so that the
+ * period's queries can be repeated.
+ */
 interface FilterPeriod {
   em?: EntityManager;
 }
 
 interface LoadRecord {
   readonly load: Load;
-  /** The entities that the load has found. MikroORM adds others later, without regard to the condition. */
+  /**
+   * The entities that the query itself has found. MikroORM may add others to the relation later, without regard to the query's condition.
+   */
   found?: readonly object[];
 }
 
-/** Per collection, or else per entity, by the name of the relation. */
+/** How each relation was loaded, by the relation's name. The outer key is the collection, or the owning entity for a to-one relation. */
 const loadRecords = new WeakMap<object, Map<string, LoadRecord>>();
 const periods = new WeakMap<EntityManager, FilterPeriod>();
-/** Per entity, what a load by its reference has requested, if its own columns don't show that. */
+/**
+ * The `fields` and `exclude` that `Reference.load()` or `init()` has requested for an entity, if the entity's loaded columns don't show
+ * them.
+ */
 const requestedColumns = new WeakMap<object, Columns>();
 /** Per entity with a fixed schema, the first schema that a query for it has named. */
 const namedSchemas = new WeakMap<object, string>();
@@ -78,7 +89,7 @@ export function loadRecordOf(entity: object, name: string): LoadRecord | undefin
   return loadRecords.get(holderOf(entity, name))?.get(name);
 }
 
-/** Returns a function that gives a collection the load records that this collection has now. */
+/** Saves the records of how a collection was loaded. Returns a function that puts those records on a given collection. */
 export function saveLoadRecords(collection: Collection<object>): (to: Collection<object>) => void {
   const saved = [...(loadRecords.get(collection) ?? [])];
   return (to) => void loadRecords.set(to, new Map(saved));
@@ -101,7 +112,7 @@ function loadOf(entity: object, hint: Hint, options: LoadOptions): Load {
   let isUnknown = false;
   const partOf = (value: unknown): unknown => {
     let isRaw = false;
-    // MikroORM 6 forgets the SQL behind such a key after the query.
+    // A condition with a `[raw]` key can't be repeated, because MikroORM 6 forgets the SQL behind that key after the query.
     const copy = copyCondition(
       partFor(value, hint.field.split(':')[0]),
       (key) => (isRaw ||= key.startsWith('[raw]')),
@@ -126,7 +137,7 @@ function loadOf(entity: object, hint: Hint, options: LoadOptions): Load {
   };
 }
 
-/** The part of a condition or an order that concerns one relation. Undefined if there is no such part. */
+/** Returns the part of a `where` or `orderBy` that concerns one relation, or undefined if there is none. */
 export function partFor(value: unknown, relation: string): unknown {
   if (Array.isArray(value)) {
     const parts = value.map((each) => partFor(each, relation));
@@ -157,7 +168,7 @@ export function copyCondition<T>(
   seen?: Map<unknown, unknown>,
 ): T {
   if (!Array.isArray(value) && !Utils.isPlainObject(value)) return value;
-  // The arguments of a filter may be circular.
+  // Each object is copied only once, because the arguments of a filter may be circular.
   if (seen?.has(value) === true) return seen.get(value) as T;
   const copy: object = Array.isArray(value) ? [...(value as unknown[])] : { ...value };
   const copies = (seen ?? new Map<unknown, unknown>()).set(value, copy);
@@ -183,13 +194,13 @@ export function recordPopulate(
     const earlier = loadRecordOf(entity, name)?.load;
     const isFirst = earlier === undefined;
     if (!isCollection(value)) {
-      // The filters of an earlier load may have emptied the relation.
+      // An empty relation keeps the filters and the condition of its earlier query, because they may be the reason why it is empty.
       const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
       if (isFirst || ref === undefined) made.set(recordLoad(entity, name, latest), entity);
     } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
       made.set(recordLoad(entity, name, load), entity);
     } else if (isFirst) {
-      // MikroORM skips a loaded collection. One without a load record comes from the join of this query.
+      // MikroORM doesn't load a loaded collection again. If such a collection has no record yet, a join of this very query has filled it.
       made.set(recordLoad(entity, name, joined), entity);
     }
   }
@@ -230,7 +241,7 @@ export function recordRefresh(
   options: LoadOptions & { readonly populate?: unknown; readonly populateWhere?: unknown } = {},
 ): () => void {
   const { fields, exclude, filters, schema } = options;
-  // A path in `fields` populates the relations on its way.
+  // A path in `fields` implies a populate: `books.title` also loads `books`.
   const implied = fields?.flatMap((path) => /^.+(?=\.)/.exec(path) ?? []);
   const hints = hintsOf([...Utils.asArray(options.populate), ...(implied ?? [])]);
   const describe = (hint: Hint, path: string): Load => {
@@ -249,7 +260,7 @@ export function recordRefresh(
   return () => recordHintTree([entity], hints, describe);
 }
 
-/** The columns that a load has chosen for the targets of a relation. */
+/** Returns the `fields` or `exclude` that apply inside a relation. For the relation `books`, `books.title` becomes `title`. */
 export function columnsBelow(columns: Columns, relation: string): Columns {
   const [fields, exclude] = [columns.fields, columns.exclude].map((paths = []) =>
     paths
@@ -260,8 +271,8 @@ export function columnsBelow(columns: Columns, relation: string): Columns {
 }
 
 /**
- * Records which columns a load by reference requests. An entity that was loaded before has more columns than this load requests. If two
- * loads differ, the entity's own columns count.
+ * Records the columns that `Reference.load()` or `init()` requests for an entity that is loaded already, and so may have more columns than
+ * were requested. If two such calls differ, the record is emptied, and the entity's loaded columns count.
  */
 export function recordTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
   const columns = isLoaded(target) ? { fields, exclude } : {};
@@ -275,13 +286,13 @@ export function requestedColumnsOf(target: object): Columns | undefined {
   return requestedColumns.get(target);
 }
 
-/** Whether each row has exactly one target in a relation. */
+/** Whether a property is a to-one relation with a foreign key that can't be null. */
 export function isRequired({ kind, owner, nullable }: EntityProperty): boolean {
   return (String(kind) === 'm:1' || (String(kind) === '1:1' && owner)) && nullable !== true;
 }
 
 /**
- * Records a load for each relation in a tree of populate hints.
+ * Records how each relation in a tree of populate hints was loaded, so that a locked call can repeat the query.
  *
  * @param describe - gets each hint with its path, such as `books.tag`
  */

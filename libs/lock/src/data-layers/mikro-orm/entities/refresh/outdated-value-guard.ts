@@ -1,6 +1,6 @@
 /**
- * Guards the values that the refresh could not bring up to date, such as an entity whose row was deleted. Code that relies on such a value
- * gets an error, because it would otherwise lose a write silently.
+ * Guards the values that could not be brought up to date after the lock was taken, such as an entity whose row was deleted. Code that
+ * relies on such a value gets an error, because it would otherwise lose a write silently.
  */
 import type { Collection, EntityManager } from '@mikro-orm/core';
 import { LockConfigurationError } from '../../../../contracts/lock-error.js';
@@ -10,7 +10,7 @@ import { dataOf, differences, ownerOf } from '../entity-state.js';
 import { loadRecordOf } from './load-recorder.js';
 import type { SavedProperty } from '../entity-snapshot.js';
 
-/** What follows the name of the property in each error. */
+/** The texts of the errors about outdated values. In a message, each follows a property's name, such as `Order.total`. */
 const REASONS = {
   deleted:
     'was changed by the locked method, but that row was deleted before the lock, so nothing was stored. Read the entity by its id ' +
@@ -38,19 +38,25 @@ export function outdatedValueError(entity: object, name: string, reason: Reason)
   return new LockConfigurationError(`${metaOf(entity).className}.${name} ${REASONS[reason]}`);
 }
 
-/** The outdated values of one call, which its method must not change. */
+/** Tracks the entity values that one locked call could not bring up to date. The locked method must not change them. */
 export class OutdatedValues {
-  /** What the method must not change, with the values of the last flush. */
+  /**
+   * The entities or properties that the locked method must not change, each with the data to compare with. Each flush updates that data.
+   */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
 
   constructor(private readonly em: EntityManager) {}
 
-  /** @param keys - the default is the whole entity */
+  /**
+   * Forbids the locked method to change an entity.
+   *
+   * @param keys - the properties that must not change. By default, that is all of them.
+   */
   freeze(entity: object, reason: Reason, keys?: readonly string[]): void {
     this.frozen.push({ entity, reason, keys, data: dataOf(this.em, entity) });
   }
 
-  /** @throws {LockConfigurationError} the method has changed a frozen value. */
+  /** @throws {LockConfigurationError} the locked method has changed one of the outdated values that were passed to {@link freeze}. */
   check(): void {
     for (const { entity, reason, keys, data } of this.frozen) {
       const key = differences(this.em, entity, data, dataOf(this.em, entity)).find(
@@ -60,7 +66,12 @@ export class OutdatedValues {
     }
   }
 
-  /** What a flush or parallel code has changed is no change of the method. The default is all frozen values. */
+  /**
+   * Takes the current values as the new baseline of {@link check}, so that changes by a flush or by parallel code aren't blamed on the
+   * locked method.
+   *
+   * @param only - the one property to accept. By default, all are accepted.
+   */
   accept(only?: SavedProperty): void {
     for (const frozen of this.frozen) {
       const isMeant = !only || (only.entity === frozen.entity && frozen.keys?.includes(only.property.name));
@@ -87,9 +98,12 @@ export function guardIncomplete(
   });
 }
 
-/** The objects that a refresh has taken out of each entity, such as those of JSON. Code may hold them beyond the call. */
+/**
+ * The old object values, such as JSON, that a locked call has replaced in each entity with newer ones from the database. The application
+ * may still hold the old objects after the call.
+ */
 const replaced = new WeakMap<object, readonly SavedProperty[]>();
-/** Until then, a flush pays nothing. */
+/** Whether any object value has ever been replaced. While this is false, flushes skip the loop in {@link checkReplaced}. */
 let hasReplaced = false;
 
 export function recordReplaced(before: SavedProperty): void {
@@ -104,7 +118,11 @@ export function forgetRestored(entity: object): void {
   if (left !== undefined) replaced.set(entity, left);
 }
 
-/** @throws {LockConfigurationError} code has changed an object that its entity no longer has. */
+/**
+ * Checks before a flush that no code has changed an old object value, such as JSON, which a locked call has replaced in its entity.
+ *
+ * @throws {LockConfigurationError} such an object was changed. The flush would not store that change.
+ */
 export function checkReplaced(entities: Iterable<object>): void {
   for (const entity of hasReplaced ? entities : []) {
     const changed = replaced.get(entity)?.find((each) => each.hasChangedInside);

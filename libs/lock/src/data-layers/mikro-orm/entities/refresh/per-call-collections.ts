@@ -17,9 +17,9 @@ interface LoadOptions {
 }
 
 export class OwnCollections {
-  /** The caller's collections by their owner, until they are set aside. */
+  /** The caller's loaded collections that are still in place, by the entity that owns them. */
   private readonly owned = new Map<object, Set<Collection<object>>>();
-  /** Those that are set aside. */
+  /** The caller's collections that are replaced with new ones until the locked method ends. */
   private readonly replaced: Collection<object>[] = [];
   private isOver = false;
 
@@ -52,12 +52,15 @@ export class OwnCollections {
       if (!isInTheWay || collection.isDirty()) continue;
       this.owned.get(owner)?.delete(collection);
       this.replaced.push(collection);
-      // A joined query has made a new one already.
+      // Gives the entity a new, unloaded collection, unless a joined query has already done so.
       if (Reflect.get(owner, property.name) === collection) newCollection(owner, property);
     }
   }
 
-  /** Gives the entities the collections of the caller back, and returns those. They lack what the method has changed. */
+  /**
+   * Puts the caller's original collections back into their entities, and returns them. They lack the changes that the locked method has
+   * made.
+   */
   putBack(): readonly Collection<object>[] {
     this.isOver = true;
     for (const collection of this.replaced) writeProperty(collection.owner, collection.property, collection);

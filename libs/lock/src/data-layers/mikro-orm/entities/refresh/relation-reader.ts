@@ -20,11 +20,17 @@ export interface Relation {
   readonly property: EntityProperty;
   readonly schema: string | undefined;
   load: Load;
-  /** What the database has, as twins with their keys. Set by {@link readTargets}. */
+  /**
+   * The relation's current targets in the database, as separate entity objects that have little more than their keys. Set by {@link
+   * readTargets}.
+   */
   twins: readonly object[];
 }
 
-/** A relation without a load record was never loaded, such as the collection of an entity that the request has created. */
+/**
+ * Describes one relation of an entity, with the options that it was loaded with. A relation that no query has loaded, such as a collection
+ * of a newly created entity, gets options without a condition.
+ */
 export function relationOf(owner: object, property: EntityProperty): Relation {
   return {
     owner,
@@ -37,18 +43,21 @@ export function relationOf(owner: object, property: EntityProperty): Relation {
 
 const PLAIN: Load = { hint: { field: '' } };
 
-/** Whether the load of a relation has requested more than the keys of its targets. */
+/** Whether a query has loaded the relation's targets themselves, and not only their keys. */
 export function isPopulated({ load }: Relation): boolean {
   return load !== PLAIN && !load.hint.field.endsWith(':ref');
 }
 
-/** A join reads some conditions otherwise than the loader. In MikroORM 6, it also leaves out the subclasses of a concrete class. */
+/**
+ * Whether a relation that a join has loaded must be read again with a join. A join treats some conditions differently from MikroORM's
+ * entity loader. In MikroORM 6, it also leaves out the subclasses of a concrete class.
+ */
 function needsJoin({ load, property }: Relation): boolean {
   const isNarrowed = IS_VERSION_6 && property.targetMeta?.discriminatorValue !== undefined;
   return load.isJoined === true && (load.where !== undefined || isNarrowed);
 }
 
-/** Relations that one query can read. */
+/** Splits relations into groups that one query each can read. */
 export function groupsOf(relations: readonly Relation[]): Relation[][] {
   const conditionOf = (relation: Relation): unknown => {
     const { load } = relation;
@@ -63,7 +72,11 @@ export function groupsOf(relations: readonly Relation[]): Relation[][] {
     .flatMap(chunksOf);
 }
 
-/** @param group - one of {@link groupsOf} */
+/**
+ * Queries the current targets of some relations, and stores them in each relation's `twins`.
+ *
+ * @param group - one of the groups that {@link groupsOf} returns
+ */
 export async function readTargets(
   em: EntityManager,
   group: readonly Relation[],
@@ -76,7 +89,7 @@ export async function readTargets(
   const owners = group.map(({ owner }) =>
     twinOf(reader, owner, Object.fromEntries(keys.map((key) => [key, rows.get(owner)?.[key]]))),
   );
-  // A filter on the target of a required relation hides the row, too.
+  // Besides the keys, the required relations are selected, because a filter on the target of such a relation hides the row, too.
   const columns = (targetMeta?.props ?? []).filter(
     (each) =>
       each.primary ||
@@ -94,7 +107,7 @@ export async function readTargets(
     schema,
   };
   try {
-    // A join misses an owner that a filter hides, and the loader then serves that owner.
+    // The join doesn't return an owner that a filter hides. The `populate()` below then loads that owner's relation.
     if (needsJoin(group[0])) {
       const paths = pathsOf([{ ...hint, field: name }]);
       const joined = {
@@ -119,7 +132,8 @@ export async function readTargets(
       { ...copyCondition(options), fields, lookup: false, populateWhere: 'all' } as never,
     );
   } catch (error) {
-    // A filter throws without its arguments.
+    // An error that is not the driver's may come from a filter that lacks its arguments. The relation is then read again without filters,
+    // and its condition counts as unknown.
     if (error instanceof DriverException || filters === false) throw error;
     for (const relation of group) relation.load = { hint, filters: false, isUnknown: true };
     return readTargets(em, group, rows);
@@ -127,11 +141,15 @@ export async function readTargets(
   group.forEach((relation, index) => (relation.twins = targetsOf(owners[index], name).filter(isLoaded)));
 }
 
-/** Below this, a count saves less than its round trip may cost. */
+/**
+ * The fewest collection items for which a COUNT query is tried before they are read again. With fewer, the extra round trip may cost more
+ * than it saves.
+ */
 const MIN_ITEMS_TO_COUNT = 100;
 
 /**
- * Whether a count proves that one-to-many collections have all their rows. That saves making a twin per item.
+ * Whether a COUNT query proves that one-to-many collections still have all their rows. That saves reading the collections again, which
+ * creates a second object per item.
  *
  * @param rowOf - the row of an item, if it is unchanged
  */

@@ -1,7 +1,7 @@
 /**
- * Chooses the database schema for each query of the refresh, in applications with a schema per tenant. An entity of a tenant's schema knows
- * that schema. A shared entity has a fixed one, so only its loads tell in which schema the targets of its relations are. Undefined stands
- * for the schema of the entity manager.
+ * Chooses the database schema in which a locked call reads its caller's entities again, for applications with a schema per tenant. An
+ * entity in a tenant's schema knows that schema. An entity that all tenants share has a fixed schema, so only its recorded queries tell in
+ * which schema the targets of its relations are. Undefined stands for the schema of the entity manager.
  */
 import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
 import { targetsOf } from '../entity-state.js';
