@@ -6,7 +6,7 @@
  * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
  * | the handle of each transaction           | the methods that send queries       | `knex-transaction-routing.ts`, `kysely-transaction-routing.ts`  |
  * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/property-use-tracker.ts`             |
- * | the loader of a call's entity manager    | `populate`                          | `per-call-collections.ts`                |
+ * | the loader of a call's entity manager    | `populate`                          | `entities/refresh/per-call-collections.ts` |
  * | MikroORM's classes                       | the methods that load a relation    | below                               |
  * | the class `UnitOfWork`                   | `lock` and `commit`                 | below                               |
  *

@@ -35,7 +35,7 @@ export function hasCheckedVersion(entity: object): boolean {
 /**
  * Records that the row has another version than the one that the application has checked.
  *
- * @param twin - a second object with the row as the refresh has read it
+ * @param twin - a second object with the row as the locked call has just read it
  */
 export function recordNewerVersion(entity: object, twin: object): void {
   const [own, stored] = [hashOf(versionOf(entity)), versionOf(twin)];

@@ -2,7 +2,7 @@
  * MikroORM's collections, cascades and `===` need one object per row. So a call with `transaction: true` has the objects of its caller,
  * as in `em.transactional()`, and three rules make that safe:
  *
- * 1. **After the fence, they get what other writers have stored** (`refresh/`).
+ * 1. **Before the method runs, the objects get what other writers have stored** (`refresh/`).
  * 2. **After a rollback, they lose the call's changes** (`entity-snapshot.ts`), or the next flush would store those without a lock. They
  *    keep what other tasks have changed meanwhile (`property-use-tracker.ts`, and {@link SharedEntities.settle}).
  * 3. **One call at a time uses them.** Other calls and flushes wait (`wait-for-entities.ts`), or they would store its changes.
