@@ -8,7 +8,7 @@ export const RULES = {
   'a read on a second connection would miss a write of its lock':
     /may have written that table under the same lock/,
   'a second connection would wait for the rows of a lock': /it belongs to a second transaction/,
-  "a runner has replaced another's role": /share one connection/,
+  "a runner has replaced another's role": /shares the call's connection/,
 };
 
 export type Rule = keyof typeof RULES;

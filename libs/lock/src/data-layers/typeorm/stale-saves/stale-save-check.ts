@@ -176,7 +176,7 @@ function staleSaveError(
   return new LockConfigurationError(
     `save() would undo what another session has written to ${columns} since the entity was loaded, so the locked call was rolled back. ` +
       `Use update() for only the columns that you change: manager.update(${entity}, id, { … }). Or keep the other writer out: ` +
-      "load the entity with lock: { mode: 'pessimistic_write' }, or give that writer the same lock key. The cause is that a " +
+      "load the entity with lock: { mode: 'pessimistic_write' }, give that writer the same lock key, or map the row in the resources of typeormLock(). The cause is that a " +
       'locked call uses READ COMMITTED, where save() takes the newer value for a change of yours, and writes the old one back.',
     { key },
   );
