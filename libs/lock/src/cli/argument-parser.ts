@@ -111,7 +111,7 @@ const OPTIONS = {
 /** The parsed arguments of `list`, `inspect` or `release`. {@link HELP} explains the options. */
 export interface Command {
   readonly action: 'list' | 'inspect' | 'release';
-  /** `list`: the text to look for, or empty. */
+  /** The key of the lock. For the command `list`, it is the text to search for, or empty. */
   readonly key: string;
   readonly address: StoreAddress;
   readonly json: boolean;
@@ -136,13 +136,13 @@ export type JobCommand = Pick<Command, 'address' | 'json' | 'yes' | 'timeout'> &
 
 export interface StoreAddress {
   readonly urls: readonly [StoreUrl, ...StoreUrl[]];
-  /** For messages. */
+  /** The hosts and ports of the URLs, without passwords, for the CLI's messages. */
   readonly hosts: string;
   readonly prefix: string | undefined;
   readonly cluster: boolean;
   readonly sentinel: string | undefined;
   readonly schema: string | undefined;
-  /** Undefined where only the URL says whether to use TLS. */
+  /** The TLS flags of the command line, such as `--cacert`. Undefined if none was given, and the URL alone decides whether to use TLS. */
   readonly tls: TlsFlags | undefined;
 }
 
@@ -162,7 +162,7 @@ export function readCommandLine(
   environment: NodeJS.ProcessEnv,
 ): Command | JobCommand | ClearCommand | SchemaCommand | 'help' | 'version' {
   const { values, positionals: words, tokens } = parse(args);
-  // The other words are keys, whose case matters.
+  // Only the first word, the name of the command, is case-insensitive. The other words are lock keys, whose case matters.
   const positionals = words.map((word, index) => (index === 0 ? word.toLowerCase() : word));
   if (values.help) return 'help';
   if (values.version) return 'version';
@@ -200,7 +200,10 @@ export function readCommandLine(
   };
 }
 
-/** Other commands accept these flags, and ignore them. They can't refuse them, because scripts may pass them. */
+/**
+ * For each of these flags, the commands that use it. The other commands ignore the flag with a warning. They don't reject it, because
+ * users' scripts may pass it.
+ */
 const COMMANDS_OF_FLAG = {
   all: ['list'],
   watch: ['list'],
@@ -230,7 +233,10 @@ export function ignoredFlags(
   return [...unused, ...new Set(repeated)];
 }
 
-/** mysql2 never reads `servername`, and pg replaces it with a host that is a name. */
+/**
+ * Whether the flag `--sni` has an effect with this URL. The flag sets the TLS option `servername`. mysql2 never reads that option, and pg
+ * overwrites it unless the host is an IP address.
+ */
 function takesServerName({ kind, host }: StoreUrl): boolean {
   return kind === 'redis' || (kind === 'postgres' && isIP(host) !== 0);
 }
@@ -239,7 +245,7 @@ function parse(args: readonly string[]) {
   try {
     return parseArgs({ args: [...args], options: OPTIONS, allowPositionals: true, tokens: true });
   } catch (error) {
-    // The first sentence names the option; what follows is advice about positional arguments.
+    // Keeps only the first sentence of Node's error, which names the wrong option. The rest is advice about positional arguments.
     const [problem = ''] = String((error as Error).message).split('. ', 1);
     throw new UsageError(`${problem.replace(/:\/\/.*/s, '://…')}.`);
   }
@@ -253,7 +259,8 @@ function schemaCommand(
   if (!Object.hasOwn(SCHEMAS, database) || more.length > 0) {
     throw new UsageError(`Name one database: schema ${Object.keys(SCHEMAS).join(', or schema ')}.`);
   }
-  // Two dollar signs could end the block of PostgreSQL that the name stands in.
+  // Rejects a name that contains `$$` or `$tag$`. The script for PostgreSQL puts names into dollar-quoted blocks, and such a name could end
+  // the block early.
   if ([...users, schema].some((name) => name !== undefined && /^$|\p{Cc}|\$\w*\$/u.test(name))) {
     throw new UsageError('--user and --schema need a name, without control characters and without $…$.');
   }
@@ -286,7 +293,10 @@ function clearCommand(
   return { action: 'clear-typeorm', key, resource, address, json, yes, timeout: timeoutOf(flags.timeout) };
 }
 
-/** The key is not checked as that of a lock, because it may be several. */
+/**
+ * Parses the arguments of `jobs` or `forget-job`. The key is not validated as a lock key, because a job that locks several keys is named by
+ * all of them, with spaces in between.
+ */
 function jobCommand(
   action: JobCommand['action'],
   [, key, ...more]: readonly string[],

@@ -93,7 +93,7 @@ function whatToCheck({ key, resource }: ClearCommand): string {
   return resource === undefined ? '' : '--resource, ';
 }
 
-/** How often a statement is sent if it conflicts with other transactions. */
+/** The maximum number of tries for a statement that fails by a conflict with another transaction, such as a deadlock. */
 const MAX_TRIES = 3;
 
 /** One connection to the database of the lock table. */
@@ -114,7 +114,7 @@ class Database {
 
   async run(statement: string): Promise<SqlResult> {
     const { command, driver } = this;
-    // A statement on a broken connection fails by itself.
+    // The callback for a broken connection does nothing, because the next statement on that connection fails anyway.
     const connection = (this.connection ??= driver.open(command.timeout, () => undefined));
     await withStoreTimeout(connection.opened, command);
     for (let tries = 1; ; tries += 1) {

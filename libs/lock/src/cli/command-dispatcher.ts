@@ -19,7 +19,8 @@ export async function runCommand(args: readonly string[], io: CommandIo): Promis
       const { runJobsCommand } = await import('./jobs-command.js');
       return await runJobsCommand(command, io);
     } else {
-      // Imported here, because the other commands work without Nest.
+      // Imported only when needed, because this module loads `@nestjs/common`, and commands such as `schema` must work without that
+      // package.
       const { runLockCommand } = await import('./lock-command.js');
       return await runLockCommand(command, io);
     }

@@ -5,10 +5,16 @@ import { formatLines } from './lock-formatter.js';
 
 const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEXT DUE', 'TOOK'] as const;
 
-/** A job can have thousands of keys. `--json` has more of them. */
+/**
+ * The printed key of a job is cut off at this length, because it lists all of the job's lock keys, which can be thousands. The output of
+ * `--json` is not cut off here.
+ */
 const MAX_KEY_LENGTH = 60;
 
-/** What `jobs` prints: a sentence for each job in trouble, then a table of all. A monitor may show only the first line. */
+/**
+ * Formats the output of the command `jobs`: a sentence for each job in trouble, then a table of all jobs. The sentences come first, because
+ * a monitoring tool may show only the first line.
+ */
 export function formatJobs(jobs: readonly JobRecord[]): string {
   const troubles = jobs.filter(({ status }) => status !== 'fine').map(troubleOf);
   const rows = [HEAD, ...jobs.map(cellsOf)];
@@ -50,7 +56,7 @@ function cellsOf(job: JobRecord): readonly string[] {
   ];
 }
 
-/** The run of a server that died has no length. */
+/** Formats how long a job's run took, or has taken so far. Returns `-` if the end of the run is unknown, as when its server died. */
 function lengthOf(run: JobRun | undefined): string {
   if (run?.outcome === 'running')
     return `${duration(Math.max(0, Date.now() - run.startedAt.getTime()))} so far`;

@@ -36,7 +36,10 @@ class JobsCommand {
     private readonly store: Store,
   ) {}
 
-  /** Without a record it doesn't exit with 0, or a monitor with a wrong address or an emptied Redis would stay quiet for ever. */
+  /**
+   * Runs the command `jobs`. If no job has a record, the exit code is not 0. Otherwise a monitoring tool would never raise an alarm when it
+   * has a wrong address, or when Redis was flushed.
+   */
   async show(): Promise<ExitCode> {
     const { command, io } = this;
     const jobs = await this.find();
@@ -58,13 +61,17 @@ class JobsCommand {
     return ExitCode.DONE;
   }
 
-  /** With `sqlLock()`, this needs only `SELECT` on `distributed_lock_job`, so a monitor can have a user that writes nothing. */
+  /**
+   * Reads the job records that match the command's key and `--label`. With `sqlLock()`, this needs only `SELECT` on the table
+   * `distributed_lock_job`, so a monitoring tool can log in as a read-only user.
+   */
   private async find(): Promise<readonly JobRecord[]> {
     const { action, key, label } = this.command;
     const all = await this.ask(listJobs(this.strategies, {}));
     const labelled = all.filter((job) => (label ?? job.label) === job.label);
     const exact = labelled.filter((job) => (key ?? job.key) === job.key);
-    // Each spelling has its own record, so only a look may take another one.
+    // If no key matches exactly, `jobs` also shows keys that are spelled differently, such as `Settle` for `settle`. `forget-job` never
+    // does, because each spelling has its own record, and it would delete the wrong one.
     if (exact.length > 0 || key === undefined || action === 'forget-job') return exact;
     return labelled.filter((job) => storedKey(job.key).toLowerCase() === storedKey(key).toLowerCase());
   }

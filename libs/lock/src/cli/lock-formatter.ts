@@ -11,15 +11,21 @@ import {
   UNCHECKED_HEADLINE,
 } from '../observe/watch/model/formatting.js';
 
-/** Holders and waiters that `inspect` names one by one. `--json` has them all. */
+/** The maximum number of holders, and of waiters, that the command `inspect` prints. With `--json`, it prints all of them. */
 const MAX_LINES = 20;
 const HEAD = ['  LOCK', 'HOLDER', 'HELD', 'WAITING', 'LONGEST'] as const;
 const NUMBERS = HEAD.indexOf('WAITING');
-/** The table of `sqlLock()` doesn't say which holders are leaders. */
+/**
+ * A hint under the list of locks. An elected leader holds its lock for good while other servers wait, which looks like a stuck lock, and
+ * the table of `sqlLock()` doesn't record which holders are leaders.
+ */
 const LEADERS_LOOK_STUCK =
   'A leader with a follower looks stuck here, too. The live page of its application tells them apart.';
 
-/** What `list` prints: locks that are waited for or held for long, the worst first; with `all` also the others. */
+/**
+ * Formats the output of the command `list`: the locks that have waiters or have been held for long, the worst first. With `all`, the other
+ * locks are printed too.
+ */
 export function formatLockList(
   { locks, more, processes, limitation }: LockList,
   all: boolean,
@@ -41,14 +47,16 @@ export function formatLockList(
     ]);
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
-  // Locks with waiters come first. So if all of these have some, those that were left out may have some, too.
+  // The last line says "and 5 more without waiters" only if that is certain. Locks with waiters are sorted first, so it is certain once the
+  // filter above has dropped a lock, unless the list is incomplete.
   const kind = listed.length < locks.length && !isPartial ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
   const none = isSearch ? 'No lock in use matches.' : 'No lock is held.';
   const calm = isPartial ? UNCHECKED_HEADLINE : locks.length === 0 ? none : 'Nothing is stuck.';
   const scope = locks.length === 0 || limitation !== undefined ? scopeOf(factory) : '';
-  // Scripts may compare the whole line "Nothing is stuck.", so its scope comes last.
+  // The sentence about which strategies the list covers goes on a last line of its own, because users' scripts may compare the whole first
+  // line with "Nothing is stuck."
   const last = limitation ?? (scope === '' ? scopeOf(factory) : '');
   const { answer, rest } = troubleHeadlineOf(locks) ?? { answer: calm, rest: scope };
   return formatLines([
@@ -66,14 +74,20 @@ export function formatLockList(
   ]);
 }
 
-/** Follows each list and each free key, because another strategy may hold a lock. */
+/**
+ * Returns a sentence that names the strategies whose locks the CLI can see in this store. It is printed with each list and each free key,
+ * because another strategy may hold a lock that looks free here.
+ */
 function scopeOf(factory: string | undefined): string {
   if (factory === undefined) return '';
   const others = factory.includes('typeormLock()') ? '' : 'typeormLock() or ';
   return `That covers only ${factory}: the command can't see the locks of ${others}other strategies here.`;
 }
 
-/** A hung job has no waiters, because the other servers skip it. */
+/**
+ * Whether `list` shows this lock without `--all`. A lock that has been held for long counts even without waiters: a hung job has none,
+ * because the other servers skip the job.
+ */
 function isNotable({ waiting, trouble, holders }: ListedLock): boolean {
   return waiting > 0 || trouble !== undefined || holders.some(({ held = 0 }) => held > MIN_STUCK_MS);
 }
@@ -102,7 +116,7 @@ function holderText(holder: ListedHolder | undefined): string {
   return `${callText(holder)}${silence}`;
 }
 
-/** What `inspect` prints: the holders and waiters of one lock, as the store knows them. */
+/** Formats the output of the command `inspect`: the holders and waiters of one lock, as the store knows them. */
 export function formatInspection({ key, held, holders, waiters }: LockState, factory?: string): string {
   const free = factory === undefined ? 'free' : `free. ${scopeOf(factory)}`;
   return formatLines([
@@ -124,7 +138,7 @@ function detailsOf({ name, since, heldFor, token, remaining, ...options }: LockH
   ].filter((line) => line !== '');
 }
 
-/** One of several holders, in a line. */
+/** Describes a holder in a single line. The command `inspect` uses this short form if a lock has several holders. */
 function summaryOf({ name, heldFor, token, remaining, ...options }: LockHolder): string {
   const limit = limitText(options);
   return [
@@ -147,14 +161,20 @@ function numbered(title: string, entries: readonly string[]): readonly string[] 
   ];
 }
 
-/** Callers make up keys, and a terminal obeys these characters. */
+/**
+ * Matches the control characters that are replaced before printing. A lock key can contain user input, and a terminal would execute an
+ * escape sequence in it.
+ */
 const CONTROLS = /[\p{Cc}\p{Bidi_Control}]/gu;
 
 export function formatLines(lines: readonly string[]): string {
   return lines.map((line) => `${line.replace(CONTROLS, '?').trimEnd()}\n`).join('');
 }
 
-/** One line of JSON. `JSON.stringify` escapes only the controls of ASCII. */
+/**
+ * Formats a value as one line of JSON that is safe to print in a terminal. `JSON.stringify` escapes only the ASCII control characters, so
+ * the Unicode ones are escaped here.
+ */
 export function formatJson(value: unknown): string {
   const escaped = (control: string): string => `\\u${control.charCodeAt(0).toString(16).padStart(4, '0')}`;
   return `${JSON.stringify(value).replace(CONTROLS, escaped)}\n`;

@@ -19,13 +19,15 @@ export interface LockTableAccess {
 }
 
 /**
+ * Returns the SQL dialect, the table and the driver for the lock table at this address. It doesn't connect yet.
+ *
  * @param user - the name with which an error message begins, such as `The command`
  * @throws {UsageError} the driver is not installed, or rejects the address.
  */
 export function lockTableAt(address: StoreAddress, user: string): LockTableAccess {
   const { url, options } = databaseAt(address);
   const isPostgres = address.urls[0].kind === 'postgres';
-  // The statements that the CLI uses are the same on MariaDB.
+  // The MySQL dialect also serves MariaDB, because the statements that the CLI sends are the same on both.
   const sql = isPostgres ? POSTGRES : MYSQL;
   try {
     const source = sourceOfUrl({ ...address.urls[0], href: url }, options);

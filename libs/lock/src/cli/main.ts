@@ -10,22 +10,25 @@ import type { CommandIo } from './command-io.js';
  * The program `nestjs-distributed-lock` shows and releases the locks of `redisLock()`, `sqlLock()` and `typeormLock()`, without an
  * application:
  *
- *     main.ts               the process: its output, its terminal, its exit code
- *       command.ts          chooses the command
- *         command-line.ts   options, help and exit codes
- *         schema-script.ts  schema: the SQL of the lock table
- *         lock-command.ts   list, inspect and release
- *           text.ts         what is printed
- *         jobs-command.ts   jobs and forget-job
- *           jobs-text.ts    what is printed
- *         with-store.ts     opens the store for the lock and job commands, and explains its failures
- *           store.ts        what those commands need of a store: redis-store.ts or sql-store.ts
- *         clear-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
- *         lock-table-access.ts  reaches the lock table, for clear-typeorm and sql-store.ts
- *         unreachable.ts    timeouts and failures of a store
+ *     main.ts                       the process: its output, its terminal, its exit code
+ *       command-dispatcher.ts       chooses the command
+ *         argument-parser.ts        options, help and exit codes
+ *         schema-script.ts          schema: the SQL of the lock table
+ *         lock-command.ts           list, inspect and release
+ *           lock-formatter.ts       what is printed
+ *         jobs-command.ts           jobs and forget-job
+ *           job-formatter.ts        what is printed
+ *         store-opener.ts           opens the store for the lock and job commands, and explains its failures
+ *           store-contract.ts       what those commands need of a store: redis-store.ts or sql-store.ts
+ *         clear-typeorm-command.ts  clear-typeorm: deletes the rows that typeormLock() has left
+ *         lock-table-access.ts      reaches the lock table, for clear-typeorm and sql-store.ts
+ *         store-errors.ts           timeouts and failures of a store
  */
 
-/** A connection that can't be closed must not keep the shell waiting (milliseconds). */
+/**
+ * Milliseconds after the end of a command until the process is forced to exit, so that a connection that can't be closed doesn't keep the
+ * shell waiting.
+ */
 const EXIT_TIMEOUT = 2_000;
 
 async function main(): Promise<ExitCode> {
@@ -40,7 +43,8 @@ async function main(): Promise<ExitCode> {
 }
 
 function io(): CommandIo {
-  // Ends `list --watch`. Other commands go on, because their exit code is a result too.
+  // Aborted when the program that reads the output has closed the pipe, as `head` does. That ends `list --watch`. Other commands run to
+  // their end, because their exit code is still of use.
   const readerLeft = new AbortController();
   for (const output of [process.stdout, process.stderr]) {
     output.on('error', (error: NodeJS.ErrnoException) => {
@@ -61,7 +65,7 @@ function io(): CommandIo {
   };
 }
 
-/** Counts a missing answer (Ctrl-C, Ctrl-D, a closed terminal) as a no. */
+/** Asks a yes-or-no question in the terminal. A missing answer (Ctrl-C, Ctrl-D, a closed terminal) counts as a no. */
 function ask(question: string): Promise<boolean> {
   const terminal = createInterface({ input: process.stdin, output: process.stderr });
   return new Promise((resolve) => {
@@ -86,6 +90,7 @@ function missingPackage(error: unknown): string | undefined {
 
 void main().then((code) => {
   process.exitCode = code;
-  // The output first: `less` reads it only as far as a visitor scrolls.
+  // Starts the timer for the forced exit only after all output is written, because a pager such as `less` reads the output only as far as
+  // the user scrolls.
   process.stdout.write('', () => setTimeout(() => process.exit(), EXIT_TIMEOUT).unref());
 });

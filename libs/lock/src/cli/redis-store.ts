@@ -8,7 +8,7 @@ import { strategyOf, tlsOptionsOf, type Store } from './store-contract.js';
 export function redisStore(address: StoreAddress, sentinelPassword: string | undefined): Store {
   const { prefix = 'lock:', hosts } = address;
   return {
-    // A command takes no lock, so no replica has anything to confirm.
+    // `replicas` is 0, because the CLI takes no lock that a Redis replica would have to confirm.
     strategy: strategyOf(redisLock({ ...connectionTo(address, sentinelPassword), prefix, replicas: 0 })),
     factory: 'redisLock()',
     name: 'Redis',
@@ -38,10 +38,10 @@ function connectionTo(
   const nodes = urls.map((url) => nodeOf(url, 6_379));
   return {
     client: new Cluster(nodes, {
-      // The strategy copies its settings, and never uses it.
+      // This client never connects: `redisLock()` only copies its settings for connections of its own.
       lazyConnect: true,
       redisOptions: { username, password, tls },
-      // Certificates are for host names, so addresses must not replace the names.
+      // With TLS, stops ioredis from replacing host names with IP addresses, because the nodes' certificates are issued for the names.
       ...(tls !== undefined && { dnsLookup: (address, found) => found(null, address) }),
     }),
   };

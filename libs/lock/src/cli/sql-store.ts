@@ -12,12 +12,14 @@ import type { StoreAddress } from './argument-parser.js';
 import { lockTableAt } from './lock-table-access.js';
 import { databaseAt, strategyOf, type Store } from './store-contract.js';
 
-/** The least that the strategy takes (milliseconds). */
+/** The smallest `timeout` that `sqlLock()` accepts, in milliseconds. A smaller `--timeout` is raised to this value. */
 const MIN_TIMEOUT = 100;
 
 /**
- * Gives the CLI access to the locks in a SQL database: the leases and notices of `sqlLock()`, and the notices of `typeormLock()`. It is
- * enough that one of their tables exists. The CLI creates no table.
+ * Gives the CLI access to the locks in a SQL database. It reads the leases of `sqlLock()`, and the notices of both `sqlLock()` and
+ * `typeormLock()`. A notice is a row in which a process reports a lock that it has held or awaited for long.
+ *
+ * It is enough that the table of one of the two strategies exists. The CLI creates no table.
  */
 export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { hosts, schema } = address;
@@ -26,7 +28,10 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const leases = strategyOf(sqlLock({ url, options, schema, timeout, createTable: false }));
   const { sql, table, driver } = lockTableAt(address, 'The command');
   const connection = new SerialConnection(driver, timeout);
-  /** What the last look at the lock table has found. */
+  /**
+   * The result of the last query on the lock table of `typeormLock()`: the table is missing, it may not be read (`schema`), or it does or
+   * doesn't have notices, which are rows that report long-held or long-awaited locks.
+   */
   let lockTable: 'no table' | 'schema' | 'no notices' | 'notices' = 'no table';
   const query: PurgedDatabase['query'] = async (statement) => {
     try {
@@ -35,7 +40,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
       return rows;
     } catch (cause) {
       const failure = failureIn(driver, cause);
-      // A user who may only read must learn that its release has failed.
+      // A missing or forbidden table counts as empty for a read. A failed UPDATE always throws, so that a read-only database user learns
+      // that `release` has failed.
       if (statement.includes('UPDATE ') || (failure !== 'no table' && failure !== 'schema'))
         throw new LockUnavailableError(errorText(cause), { cause });
       lockTable = failure;
@@ -44,14 +50,18 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   };
   const notices = new NoticeTable(() => ({ sql, table, query }));
   /**
-   * A lease table that the user may not read can have locks. So an empty list would mislead, and the command fails unless there are notices
-   * to show.
+   * Whether the CLI ignores that the lease table of `sqlLock()` is missing or forbidden, because the table of `typeormLock()` could be
+   * read. A forbidden lease table may contain locks, and an empty list would mislead. So that error is ignored only if `typeormLock()` has
+   * locks to show.
    */
   const isForgiven = (error: Error): boolean =>
     isTableError(error) &&
     (lockTable === 'notices' ||
       (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
-  /** Call it after a look at the notices. */
+  /**
+   * Returns the response from the lease table of `sqlLock()`, or `none` if that table is unusable and the error can be ignored. Query the
+   * table of `typeormLock()` first, because `isForgiven` depends on that result.
+   */
   const orElse = async <Result>(response: Promise<Result> | undefined, none: Result): Promise<Result> =>
     (await response?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
   const [inspect, list] = [leases.inspect.bind(leases), leases.list?.bind(leases)];
@@ -65,7 +75,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
       const noticed = lockStateFromNotices(parseNotices(await notices.read()), key);
       if (noticed.waiters.length + noticed.holders.length > 0) return noticed;
       const stored = await orElse(inspect(key), noticed);
-      // The row of a lease names one waiter at most.
+      // The row of a lease names at most one waiter. So the waiters come from the notices, the rows in which processes report long waits,
+      // if there are any.
       const { waiters } = lockStateFromNotices(parseNotices(await readLeaseNotices()), key);
       return waiters.length > 0 ? { ...stored, waiters } : stored;
     },
@@ -74,7 +85,7 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     close: () => Promise.resolve(connection.close()).then(close),
   };
   return {
-    // The records of jobs belong to this very object.
+    // Changes the strategy in place instead of copying it, because the store for job records is registered for this very object.
     strategy: Object.assign(leases, both),
     factory: 'sqlLock() and typeormLock()',
     name: 'The database',

@@ -6,19 +6,19 @@ import { UsageError, type StoreAddress, type TlsFlags } from './argument-parser.
 
 /** The store whose locks a command shows. */
 export interface Store {
-  /** The strategy of the applications that use it. */
+  /** An instance of the same lock strategy that the applications use with this store. The CLI inspects and releases locks through it. */
   readonly strategy: LockStrategy & Required<Pick<LockStrategy, 'inspect' | 'forceRelease' | 'close'>>;
-  /** Begins a sentence: `Redis`. */
+  /** The name of the store at the beginning of a message, such as `Redis` or `The database`. */
   readonly name: string;
-  /** What to check when a lock is free that should be held. */
+  /** The settings that the CLI tells the user to check when a lock is unexpectedly free, such as `--prefix` and the address. */
   readonly settings: string;
-  /** The only strategies whose locks the CLI sees there: `redisLock()`. */
+  /** The names of the strategies whose locks the CLI can see in this store, for messages. For example, `redisLock()`. */
   readonly factory: string;
-  /** What else the CLI can't see there, and where to find it. */
+  /** A sentence for the user about the locks or waiters that the CLI can't see in this store. */
   readonly limitation?: string;
 }
 
-/** Builds a strategy without an application. */
+/** Builds a lock strategy from its factory without a Nest application, so the factory can't inject providers. */
 export function strategyOf(factory: LockStrategyFactory): Store['strategy'] {
   return factory({
     strategy: 'default',
@@ -29,20 +29,24 @@ export function strategyOf(factory: LockStrategyFactory): Store['strategy'] {
 }
 
 /**
- * The URL of a database, and the options for its driver.
+ * Returns the URL of a database, and the driver options for the CLI's TLS flags.
  *
- * @throws {UsageError} a file can't be read.
+ * @throws {UsageError} a certificate or key file can't be read.
  */
 export function databaseAt({ urls: [{ href }], tls }: StoreAddress): {
   readonly url: string;
   readonly options?: object;
 } {
   if (tls === undefined) return { url: href };
-  // pg would prefer the URL's own TLS settings to the flags.
+  // Removes TLS parameters such as `sslmode` from the URL, because pg would prefer them to the CLI's TLS flags.
   return { url: href.replace(/(?<=[?&])ssl\w*=[^&]*&?/g, ''), options: { ssl: tlsOptionsOf(tls) } };
 }
 
-/** @throws {UsageError} a file can't be read. */
+/**
+ * Turns the CLI's TLS flags into Node's TLS options.
+ *
+ * @throws {UsageError} a certificate or key file can't be read.
+ */
 export function tlsOptionsOf({ cacert, cert, key, sni, insecure }: TlsFlags): ConnectionOptions {
   return {
     ca: contentOf('--cacert', cacert),

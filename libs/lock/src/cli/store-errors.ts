@@ -24,7 +24,10 @@ export async function withStoreTimeout<T>(
   }
 }
 
-/** An error of the library names options of the application. These hints name the CLI's flags for the same settings. */
+/**
+ * Hints that the CLI appends to an error whose message matches the pattern. The library's messages name options of the application, so each
+ * hint names the CLI's flag for the same setting.
+ */
 const HINTS: readonly (readonly [RegExp, string])[] = [
   [/is a node of a Cluster/, 'Here that is --cluster.'],
   [

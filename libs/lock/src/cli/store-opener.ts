@@ -15,7 +15,7 @@ export async function withStore<T>(
   io: CommandIo,
   work: (store: Store) => Promise<T>,
 ): Promise<T> {
-  // The log lines of the strategy would mix with the command's output.
+  // Turns Nest's logger off, because the log lines of the lock strategy would mix with the command's output.
   Logger.overrideLogger(false);
   const store = await storeOf(command, io);
   try {
@@ -26,8 +26,10 @@ export async function withStore<T>(
 }
 
 /**
- * Loads only the store's own driver, because each is an optional package. No command calls `connect()`, which refuses what
- * only an application must not use: a Redis that evicts keys, or a user who may only read.
+ * Creates the Redis or SQL store for the address. Only that store's module is imported, because the drivers are optional packages.
+ *
+ * The CLI never calls the strategy's `connect()`. That method rejects setups that are unsafe for an application but fine for the CLI: a
+ * Redis that evicts keys, or a read-only user.
  */
 async function storeOf({ address, timeout }: Access, { environment }: CommandIo): Promise<Store> {
   try {
@@ -51,10 +53,12 @@ export async function awaitStoreResponse<T>(
   } catch (error) {
     if (!(error instanceof LockUnavailableError || error instanceof LockConfigurationError)) throw error;
     const cause = error instanceof LockUnavailableError ? (error.cause as Error | undefined) : undefined;
-    // That option is the CLI's, and not the application's.
+    // Removes `createTable: false` from the message. The CLI has set that option itself, so the user would look for it in the application
+    // in vain.
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
     const advice = error instanceof LockConfigurationError && factory === undefined ? limitation : undefined;
-    // It comes before the advice to create the table, which would show no lock of another strategy.
+    // Says first that neither strategy has a usable table here. The library's message only advises creating the table of `sqlLock()`, which
+    // wouldn't help a user whose application locks with another strategy.
     const scope =
       factory !== undefined && isTableError(error)
         ? `it has no usable table of sqlLock() or typeormLock(). `
