@@ -23,7 +23,7 @@ export abstract class ExpiringLease implements StrategyLease {
   private lastExtension: Promise<unknown> = Promise.resolve();
   /** Why the last renewal failed. */
   private failure: unknown;
-  /** Undefined while the lock is held. */
+  /** The promise of the release, once the lock was released or lost. Undefined while the lock is held. */
   private releasing: Promise<void> | undefined;
 
   /**
@@ -50,12 +50,15 @@ export abstract class ExpiringLease implements StrategyLease {
   protected abstract releaseInStore(delay: number): Promise<void>;
 
   get signal(): AbortSignal {
-    // The timer is late if the process was paused.
+    // Checks for expiry on each access, because the expiry timer fires late if the process was paused.
     if (this.remaining === 0) this.expire();
     return this.loss.signal;
   }
 
-  /** Reads two clocks: one stops while the machine is suspended, the other can be set back. */
+  /**
+   * Milliseconds until the lease expires. It takes the smaller result of two clocks, because `performance.now()` stops while the machine is
+   * suspended, and `Date.now()` can be set back.
+   */
   get remaining(): number {
     if (this.releasing !== undefined) return 0;
     return Math.max(0, Math.min(this.end - performance.now(), this.endByWallClock - Date.now()));
@@ -72,22 +75,25 @@ export abstract class ExpiringLease implements StrategyLease {
     return this.releasing;
   }
 
-  /** Releases the lock and ends its `holdAtLeast`. */
+  /** Releases the lock at once, without keeping it closed for the rest of its `holdAtLeast`. */
   releaseUnused(): Promise<void> {
     this.closedUntil = 0;
     return this.release();
   }
 
-  /** Aborts the signal, because another call may have the lock from now on. */
+  /** Marks the lease as lost and aborts its signal, because another call may have the lock from now on. */
   lose(reason: string): void {
     if (this.releasing !== undefined) return;
-    // The store may still have it, which would block the next holder.
+    // A lost lease is still released, because the store may not have expired it yet, and it would block the next holder.
     this.releasing = this.leave().catch(() => undefined);
     const context = { key: this.key, strategy: this.strategy, cause: this.failure };
     this.loss.abort(new LockLostError(reason, context));
   }
 
-  /** One extension at a time, because a short one must not overtake a long one. */
+  /**
+   * Extends the lease in the store. Extensions run one after another, so that the result of a short one can't overwrite that of a longer
+   * one.
+   */
   private prolong(duration: number): Promise<void> {
     const prolonged = this.lastExtension.then(async () => {
       this.checkHeld();
@@ -116,7 +122,8 @@ export abstract class ExpiringLease implements StrategyLease {
     this.endByWallClock = wallClock + duration;
     this.failure = undefined;
     this.waitForExpiry();
-    // However long the lease is, because the store may have lost the lock.
+    // The next renewal comes after a third of the `ttl` at the latest, even if the lease was extended far beyond that. A renewal is how the
+    // holder notices that the store has lost the lock.
     this.renewIn(Math.min(ttl / 3, this.remaining - (ttl * 2) / 3));
   }
 
@@ -147,7 +154,7 @@ export abstract class ExpiringLease implements StrategyLease {
   private async leave(): Promise<void> {
     clearTimeout(this.expiry);
     clearTimeout(this.renewal);
-    // Otherwise it could bring the lock back.
+    // Waits for a running extension first. If the extension reached the store after the release, it could lock the key again.
     await this.lastExtension;
     await this.releaseInStore(Math.max(0, Math.ceil(this.closedUntil - performance.now())));
   }

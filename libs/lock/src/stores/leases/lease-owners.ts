@@ -2,9 +2,13 @@
 import { randomBytes } from 'node:crypto';
 import { hostname } from 'node:os';
 
-/** Makes the owners of one strategy's leases. */
+/**
+ * Generates owner ids, the unique texts by which a lease store knows which call holds a lock: `process 4711 on web-1 (kq2VbA7xTzLm) #17`.
+ */
 export class OwnerGenerator {
-  /** The random part tells apart containers that have the same host name and process id. */
+  /**
+   * The part of each owner id that names this process. Its random characters tell apart containers with the same host name and process id.
+   */
   readonly process = `process ${process.pid} on ${hostName()} (${randomBytes(9).toString('base64url')})`;
   private count = 0;
 
@@ -14,7 +18,7 @@ export class OwnerGenerator {
   }
 }
 
-/** The process of an owner, for people. */
+/** Returns the part of a lock owner's id that names the process, for messages. It removes the call's counter at the end, such as ` #17`. */
 export function processOf(owner: string): string {
   return owner.replace(/ #\d+$/, '');
 }

@@ -12,7 +12,7 @@ export interface StoredLease {
 export interface LeaseClaim extends StoredLease {
   /** How long the store must keep the lock. It includes a margin for clocks that differ in speed. */
   readonly duration: number;
-  /** How long the call has waited. For stores with {@link LeaseStore.queues}, as the next two. */
+  /** How long the call has waited so far. Only a store that sets {@link LeaseStore.queues} needs this, `patience` and `wasRefused`. */
   readonly waited: number;
   /** How much longer the call will wait. 0 at its last try. */
   readonly patience: number;

@@ -2,16 +2,19 @@
 import { FifoMutex } from '../../utils/fifo-mutex.js';
 import type { StoreLease } from './store-lease.js';
 
-/** What the polling call has learned from the store. If no member is set, that call has left. */
+/**
+ * The result of one poll of the store, which the polling call shares with the other calls of this process that want the same key. An empty
+ * object means that the polling call has given up or released the lock.
+ */
 export interface PollResult {
-  /** When it sent the try that failed, or found the lock held. `Infinity` if it got the lock itself. */
+  /** When the polling call sent the request that failed or found the lock held. `Infinity` if the polling call got the lock itself. */
   readonly sentAt?: number;
   readonly holder?: string;
   /** Why the store gave no response. */
   readonly failure?: Error;
 }
 
-/** The calls of this process for one key. */
+/** The state that all calls of this process share while they wait for, or hold, the same lock key. */
 export class LocalCalls {
   /**
    * Only the call that has this mutex polls the store, so the load doesn't grow with the number of waiters. That call keeps the mutex while
@@ -19,15 +22,15 @@ export class LocalCalls {
    */
   readonly mutex = new FifoMutex();
   lease: StoreLease | undefined;
-  /** The waiters, by the functions that end their waits. */
+  /** One function for each call that waits for the key. Calling the function rejects that call with the given error. */
   readonly waiters = new Set<(reason: Error) => void>();
-  /** When the first of them got the lock, if no other process had it since. */
+  /** Since when the calls of this process have passed the lock among themselves, without another process getting it in between. */
   streakSince: number | undefined;
-  /** Ends the pause of the call with the turn. */
+  /** Wakes the call that polls the store for this key from its sleep between two polls. Undefined while no call sleeps. */
   wake: (() => void) | undefined;
   private readonly listeners: ((news: PollResult) => void)[] = [];
 
-  /** Lets the call with the turn poll the store now, and resolves to what it learns. */
+  /** Makes the one call that polls the store for this key poll at once, and resolves to the next result that it gets. */
   nextResult(): Promise<PollResult> {
     this.wake?.();
     return new Promise((resolve) => this.listeners.push(resolve));
@@ -37,7 +40,7 @@ export class LocalCalls {
     for (const listener of this.listeners.splice(0)) listener(news);
   }
 
-  /** Resolves after this many milliseconds, or at {@link wake}. */
+  /** Sleeps between two polls of the store. Resolves after this many milliseconds, or earlier if {@link wake} is called. */
   pause(duration: number): Promise<void> {
     return new Promise((resolve) => {
       const wake = (): void => {

@@ -10,43 +10,58 @@ import type { Grant } from './store-lease.js';
 /** How long the calls of one process may pass a lock to each other before other processes get a chance. */
 const MAX_STREAK_MS = 1_000;
 
-/** How often a call at least tries again after its wait while the store is undecided, and the longest pause before each try. */
+/**
+ * A store can refuse a lock that nobody holds, for example when the Redis masters of a quorum split their votes between two calls. Even
+ * after its `waitTime`, a call then tries again at least `MIN_TIE_BREAKS` times, and sleeps up to `TIE_BREAK_PAUSE_MS` before each try.
+ */
 const MIN_TIE_BREAKS = 5;
 const TIE_BREAK_PAUSE_MS = 30;
 
-/** The first pause of a call that is next, which then grows. */
+/** The first sleep between two polls for the waiter that the store will give the lock to next. Later sleeps grow. */
 const MIN_PAUSE_MS = 1;
 
-/** The shortest pause after a failure, because each try may open a connection. */
+/** The shortest sleep before the next poll after the store has failed, because each try may open a new connection. */
 const FAILURE_PAUSE_MS = 100;
 
-/** A call that has waited longer for another call's try fails with that. On a silent store, its own would take as long again. */
+/**
+ * A call whose `waitTime` is over may still wait for the poll of another call in this process. If that poll fails after more than this
+ * time, the waiting call fails with the same error. A poll of its own would take as long again on a store that doesn't respond.
+ */
 const MAX_FRESH_WAIT_MS = 500;
 
 /** What the waiters of one strategy share. */
 export interface Polling {
   readonly store: StoreAccess;
   readonly owners: OwnerGenerator;
-  /** The range of a pause between two tries (milliseconds). */
+  /** The shortest and the longest time that a waiter sleeps between two polls of the store, in milliseconds. */
   readonly minPause: number;
   readonly maxPause: number;
-  /** Whether the store itself gives other processes their turn. */
+  /**
+   * Whether the store gives a free lock to the longest waiter. If not, a process has to step back now and then, so that others don't
+   * starve.
+   */
   readonly queues: boolean;
 }
 
 /** One call that polls the store until it has the lock or gives up. */
 export class PollingCall {
-  /** Whether it has the mutex of its key. Its lease or its strategy leaves that. */
+  /**
+   * Whether this call has the in-process mutex of its key, which lets one call at a time poll the store. The strategy releases the mutex
+   * when the wait fails or the lease ends.
+   */
   hasTurn = false;
   private readonly askedAt = performance.now();
   private readonly endsAt: number;
-  /** Why the call doesn't want the lock any more. */
+  /** Set when the call doesn't want the lock any more, after an abort or at shutdown. The wait rejects with this reason. */
   private ending: { readonly reason: Error } | undefined;
   private stored: StoredLease;
-  /** Whether the store may have the lock for {@link stored}, though the call has no use for it: a reply was lost or late. */
+  /**
+   * Whether the store may have given the lock to this call without the call using it, because the reply was lost or came too late. That
+   * lock has to be released before the next try.
+   */
   private isInDoubt = false;
   private wasRefused = false;
-  /** Since when the store keeps the lock for this call. */
+  /** Since when the store has reported that this call will get the lock next. Undefined while the call isn't next. */
   private nextSince: number | undefined;
 
   constructor(
@@ -58,7 +73,9 @@ export class PollingCall {
     this.stored = { key: request.key, owner: polling.owners.next() };
   }
 
-  /** Makes {@link wait} reject, once its pending try has got a response and is undone. */
+  /**
+   * Cancels the wait. {@link wait} rejects once a running request to the store has ended, and any lock that the request got is released.
+   */
   end(reason: Error): void {
     this.ending ??= { reason };
     if (this.hasTurn) this.calls.wake?.();
@@ -72,20 +89,27 @@ export class PollingCall {
       if (!this.polling.queues) await this.endLongStreak();
       return await this.compete();
     } catch (error) {
-      // In the background, because a store that has failed would keep the caller waiting a second time.
+      // Releases a lock that the store may have granted without a reply. The release isn't awaited, because a store that has just failed
+      // would keep the caller waiting a second time.
       if (this.isInDoubt) void this.polling.store.abandon(this.stored, 0, this.longest);
       throw error;
     }
   }
 
-  /** For how long the store keeps a new lock: no other call gets it before `holdAtLeast`, even if its holder dies at once. */
+  /**
+   * Milliseconds for which the store must keep a newly taken lock. It covers `holdAtLeast`, so that no other call gets the lock within that
+   * time, even if the holder dies at once.
+   */
   private get longest(): number {
     return Math.max(this.request.ttl, this.request.holdAtLeast);
   }
 
   /**
-   * For a call whose wait ended behind another call of its process. That one may only be waiting for the store, so "busy" needs
-   * its response, to a try that is not older than this wait. Resolves if the turn has become free instead.
+   * Decides how a call ends whose `waitTime` ran out while another call of this process was polling the store for the same key. The lock
+   * isn't necessarily busy, because the store may be down. So this waits for the result of a poll that is sent from now on, and throws
+   * "busy" or the store's failure.
+   *
+   * It resolves instead if the other call has left, so that this call can poll the store itself.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;
@@ -100,7 +124,10 @@ export class PollingCall {
     this.hasTurn = true;
   }
 
-  /** Other processes notice a free lock only when they poll. This pause lets each of them try once. */
+  /**
+   * If the calls of this process have passed the lock among themselves for over a second, leaves the lock free for one polling interval.
+   * Other processes notice a free lock only when they poll, so they would starve otherwise.
+   */
   private async endLongStreak(): Promise<void> {
     const { calls } = this;
     if (performance.now() - (calls.streakSince ?? Infinity) <= MAX_STREAK_MS) return;
@@ -108,7 +135,7 @@ export class PollingCall {
     calls.streakSince = undefined;
   }
 
-  /** Tries until the wait is over, and once more then. */
+  /** Polls the store until the call has the lock. When the `waitTime` is over, it makes one last try before it throws. */
   private async compete(): Promise<Grant> {
     const { calls } = this;
     let tieBreaks = 0;
@@ -150,7 +177,8 @@ export class PollingCall {
     const [waited, patience] = [now - this.askedAt, Math.max(0, this.endsAt - now)];
     let elapsed = stopwatch();
     this.isInDoubt = true;
-    // Only for one ttl, because the store may get this after the call has given up.
+    // Takes the lock for one `ttl` only, even with a longer `holdAtLeast`, which is added by a renewal below. The request may reach the
+    // store after the call has given up, and would then block the key for the whole duration.
     const response = await store.take({
       key,
       owner: stored.owner,
@@ -180,14 +208,20 @@ export class PollingCall {
     throw store.unavailable(key, isKept || isLate ? reason : 'it lost the lock as soon as it had given it');
   }
 
-  /** Later tries get a new owner, so that a copy of this release that arrives late can't free their lock. */
+  /**
+   * Releases a lock that an earlier try may have taken. Later tries use a new owner id, so that a duplicate of this release that arrives
+   * late can't free their lock.
+   */
   private async undo(): Promise<void> {
     await this.polling.store.release(this.stored, 0);
     this.stored = { key: this.request.key, owner: this.polling.owners.next() };
     this.isInDoubt = false;
   }
 
-  /** The lock is idle from its release until the next call polls, so that call polls sooner. */
+  /**
+   * Returns how long to sleep before the next poll. The waiter that the store will serve next polls sooner than others, because the lock
+   * stays unused from its release until that waiter polls.
+   */
   private pauseAfter({ isNext }: LeaseAnswer): number {
     this.nextSince = isNext ? (this.nextSince ?? performance.now()) : undefined;
     const soon = Math.max(MIN_PAUSE_MS, (performance.now() - (this.nextSince ?? -Infinity)) / 2);
@@ -218,13 +252,16 @@ export class PollingCall {
   }
 }
 
-/** Returns an error that a later try may not have, and throws the others. */
+/** Returns a `LockUnavailableError`, because the store may recover before the next try. Throws every other error. */
 function failureOf(error: unknown): Error {
   if (error instanceof LockUnavailableError) return error;
   throw error;
 }
 
-/** Reads two clocks: one stops while the machine is suspended, the other can be set back. */
+/**
+ * Returns a function that tells the milliseconds since this call. It takes the larger result of two clocks, because `performance.now()`
+ * stops while the machine is suspended, and `Date.now()` can be set back.
+ */
 function stopwatch(): () => number {
   const [began, beganByWallClock] = [performance.now(), Date.now()];
   return () => Math.max(performance.now() - began, Date.now() - beganByWallClock);

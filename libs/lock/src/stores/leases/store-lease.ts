@@ -8,7 +8,7 @@ import type { StoreAccess } from './store-wrapper.js';
 export interface Grant {
   readonly stored: StoredLease;
   readonly token: number | undefined;
-  /** Milliseconds for which the store keeps it from now on. */
+  /** Milliseconds for which the store keeps the lock from now on. */
   readonly remaining: number;
 }
 
@@ -16,7 +16,7 @@ export interface Grant {
 export class StoreLease extends ExpiringLease {
   override readonly token: number | undefined;
   private readonly stored: StoredLease;
-  /** The longest duration that was requested from the store. */
+  /** The longest lease that was requested from the store, in milliseconds. A release that fails is repeated for up to this long. */
   private longest: number;
 
   /** @param onEnd - called when the store has responded to the release, or has failed to */

@@ -2,24 +2,27 @@
 import { LockError, LockLostError, LockUnavailableError } from '../../contracts/lock-error.js';
 import type { LeaseAnswer, LeaseClaim, LeaseStore, StoredLease } from './lease-store.js';
 
-/** The pauses between the repeats of a release. They double. */
+/** The first and the longest delay before a failed release is sent again. The delay doubles with each failure. */
 const MIN_REPEAT_MS = 100;
 const MAX_REPEAT_MS = 2_000;
 
-/** A store of the library that knows which of its failures won't end by themselves. */
+/** A built-in lease store that can add advice to the message of a failure that won't end by itself, such as a wrong password. */
 export interface AdvisingStore extends LeaseStore {
   /** What to do about a failure. Undefined if waiting for the store helps. */
   adviceOn?(failure: unknown): string | undefined;
 }
 
-/** A store as the strategy uses it: with margins for clocks, the library's errors, and repeats of failed releases. */
+/**
+ * Wraps a `LeaseStore`. It adds a safety margin to each lease, turns failures and timeouts into `LockUnavailableError`, and repeats failed
+ * releases.
+ */
 export class StoreAccess {
-  /** The releases that will be repeated, by their timers. */
+  /** The failed releases that are scheduled to be sent again: each timer, with the function that sends the release. */
   private readonly repeats = new Map<NodeJS.Timeout, () => void>();
   private readonly releasing = new Set<Promise<void>>();
   private isClosing = false;
 
-  /** @param timeout - milliseconds after which an operation counts as failed. Absent if the store has its own limit. */
+  /** @param timeout - milliseconds after which an operation counts as failed. Absent if the store enforces a timeout itself. */
   constructor(
     private readonly store: AdvisingStore,
     readonly strategy: string,
@@ -30,7 +33,7 @@ export class StoreAccess {
     return this.request(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
   }
 
-  /** @param onLoss - gets the reason of a refusal, if the store knows it */
+  /** @param onLoss - called with the reason if the store refuses the renewal and knows why, such as a forced release */
   async renew(lease: StoredLease, duration: number, onLoss?: (reason: string) => void): Promise<boolean> {
     try {
       return await this.request(lease.key, () => this.store.renew(lease, withMargin(duration)));
@@ -70,7 +73,7 @@ export class StoreAccess {
     return released;
   }
 
-  /** Tries each open release a last time, waits at most `timeout` milliseconds for them, and closes the store. */
+  /** Sends each failed release one last time, waits at most `timeout` milliseconds for all running releases, and closes the store. */
   async close(timeout: number): Promise<void> {
     this.isClosing = true;
     for (const [timer, repeat] of this.repeats) {
@@ -128,7 +131,8 @@ export function within<T>(
       clearTimeout(timer);
       reject(error);
     };
-    // After a pause of the process, timers run before the responses that have arrived are read.
+    // `setImmediate` lets Node read a response that has already arrived. After the event loop was blocked, timers run before sockets are
+    // read, and the timeout would be false.
     const timer = setTimeout(() => setImmediate(fail, new Error(`no answer within ${timeout} ms`)), timeout);
     onWait?.(fail);
     response.then((value) => {
@@ -138,7 +142,10 @@ export function within<T>(
   });
 }
 
-/** The store keeps a lock a little longer than its holder counts, because clocks differ in speed and timers are late. */
+/**
+ * Adds a safety margin to the duration of a lease. The store must keep a lock a little longer than its holder relies on it, because clocks
+ * differ in speed and timers fire late.
+ */
 function withMargin(duration: number): number {
   return Math.ceil(duration + Math.min(duration / 100, 1_000)) + 2;
 }

@@ -23,7 +23,7 @@ import {
   tryCommands,
 } from '../redis-server/rejected-commands.js';
 
-/** One master. */
+/** The connection options and the key prefix of one Redis master of the quorum. */
 export interface QuorumNode {
   readonly options: CurrentOptions;
   readonly prefix: string;
@@ -35,7 +35,7 @@ export interface QuorumSettings {
   readonly nodeTimeout: number;
   readonly eviction: 'refuse' | 'accept';
   readonly resources: readonly string[];
-  /** The range of a waiter's pause between two tries. */
+  /** The shortest and the longest time that a waiter sleeps between two tries to take the lock. */
   readonly minPause: number;
   readonly maxPause: number;
 }
@@ -48,7 +48,7 @@ export interface RedlockLock {
   readonly attempts: readonly Promise<RedlockVotes>[];
 }
 
-/** What the package reads of a lock. */
+/** The fields of a lock that the package `redlock` needs to extend or release it. */
 export type RedlockClaim = Pick<RedlockLock, 'resources' | 'value' | 'expiration'>;
 
 interface RedlockClient {
@@ -62,7 +62,10 @@ const RedlockPackage = exportOf(redlock as object, 'default') as new (
   scripts?: { readonly extendScript: () => string },
 ) => RedlockClient;
 
-/** @throws {LockConfigurationError} the package doesn't tell a node that refuses from one that is down, as before version 5. */
+/**
+ * @throws {LockConfigurationError} the installed `redlock` is older than version 5, so it can't tell a Redis node that refuses the lock
+ *   from one that is down.
+ */
 function checkRedlock(): void {
   if (RedlockPackage === undefined || exportOf(redlock as object, 'ResourceLockedError') === undefined) {
     throw unsupportedPackageError(
@@ -74,7 +77,9 @@ function checkRedlock(): void {
 }
 
 /**
- * Runs as the package's `extend`, because its `acquire` hides the value, so a second try would be blocked by the first.
+ * The Lua script that takes a lock on one Redis node. It runs through `extend()` of the package `redlock`, because `acquire()` picks a
+ * random value for the key and hides it. With that, a second try would be blocked by the key that the first try has set.
+ *
  * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value now.
  */
 const TAKE_SCRIPT = `
@@ -84,8 +89,10 @@ const TAKE_SCRIPT = `
 `;
 
 /**
- * Replaces the package's script, with which a renewal that arrives late would shorten a lease that was extended meanwhile.
- * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value. An ACL may forbid PTTL.
+ * The Lua script that renews a lock on one Redis node, and never shortens it. With the script of the package `redlock`, a renewal that
+ * arrives late would shorten a lease that was extended in the meantime. PTTL is optional, because an ACL may forbid it.
+ *
+ * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value.
  */
 const RENEW_SCRIPT = `
   if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end
@@ -101,11 +108,14 @@ interface RedlockVotes {
   readonly votesAgainst: ReadonlyMap<Redis, Error>;
 }
 
-/** How the nodes voted when there was no majority. */
+/** How the Redis nodes responded to a command that didn't succeed on a majority of them. */
 export interface Votes {
   readonly mostReplied: boolean;
   readonly mostRefused: boolean;
-  /** Whether some nodes agreed. The votes may then be split between calls that came together. */
+  /**
+   * Whether the command succeeded on some Redis nodes. Calls that tried at the same moment may then each have got a minority, so that none
+   * has the lock.
+   */
   readonly someAgreed: boolean;
   /** Whether a node may have run the command, but its reply is missing. */
   readonly someInDoubt: boolean;
@@ -114,8 +124,8 @@ export interface Votes {
 }
 
 /**
- * What every connection needs, whatever the user's options are. No command is sent late or twice, because it could take
- * a lock for a call that gave up long ago.
+ * The ioredis options that override the user's on every connection. They stop ioredis from queueing or resending commands, because a late
+ * command could take a lock for a call that gave up long ago.
  */
 const CONNECTION: RedisOptions = {
   lazyConnect: true,
@@ -123,13 +133,13 @@ const CONNECTION: RedisOptions = {
   autoResendUnfulfilledCommands: false,
   maxRetriesPerRequest: 0,
   retryStrategy: (times) => Math.min(50 * times, 1_000),
-  // The address may lead to a master again.
+  // Reconnects if the node has become a read-only replica, because after a failover the same address may lead to the new master.
   reconnectOnError: ({ message }) => message.includes('READONLY'),
   stringNumbers: false, // `redlock` counts only numbers as votes
   connectionName: 'nestjs-distributed-lock',
-  // Ends a silent connection. TCP alone would notice it after a quarter of an hour.
+  // Closes a connection on which a reply is five seconds overdue. TCP alone would notice a dead connection only after a quarter of an hour.
   socketTimeout: 5_000,
-  // Firewalls forget connections that are silent for a few minutes.
+  // Sends TCP keep-alives, because firewalls drop connections that are silent for a few minutes.
   keepAlive: 10_000,
 };
 
@@ -138,19 +148,22 @@ const CONNECT_TIMEOUT_MS = 1_000;
 
 const RECONNECT_POLL_MS = 10;
 
-/** A timeout that comes later than this shows that the event loop was blocked. */
+/** If a command's timeout fires more than this many milliseconds late, the event loop was blocked, and the Redis nodes may be healthy. */
 const MAX_TIMER_LAG_MS = 50;
 
-/** The masters, and the package `redlock` on them. Waiting and renewing are the strategy's. */
+/**
+ * Sends single lock commands to all Redis masters, through the package `redlock`. Waiting for a lock and scheduling renewals are left to
+ * `LeaseStrategy`.
+ */
 export class Quorum {
   private readonly clients: readonly Redis[];
   private readonly redlock: RedlockClient;
-  /** The package with {@link TAKE_SCRIPT}, and with {@link RENEW_SCRIPT}. */
+  /** Two more instances of `redlock`, whose `extend()` runs {@link TAKE_SCRIPT} to take a lock, or {@link RENEW_SCRIPT} to renew it. */
   private readonly takes: RedlockClient;
   private readonly renewals: RedlockClient;
   /** The last error of each node that is down. */
   private readonly troubles = new Map<Redis, string>();
-  /** How many connections to each node have ended since one was ready. After the second, the node is down. */
+  /** For each Redis node, how many connections have closed since one was last ready. From two on, the node counts as down. */
   private readonly closes = new Map<Redis, number>();
   /** The nodes that allow the command `INFO`. */
   private readonly informative = new Set<Redis>();
@@ -209,17 +222,17 @@ export class Quorum {
     }
   }
 
-  /** Lets the lock last for `duration` from now. Never shortens it. */
+  /** Extends the lock to `duration` milliseconds from now. Never shortens it. */
   extend(lock: RedlockLock, duration: number): Promise<RedlockLock> {
     return this.renewals.extend(lock, withDrift(duration));
   }
 
-  /** Releases the lock after a delay, however long it would last: at once if that is 0. */
+  /** Releases the lock at once if `delay` is 0. Otherwise sets the lock to expire after `delay` milliseconds, even if that shortens it. */
   release(lock: RedlockClaim, delay: number): Promise<unknown> {
     return delay > 0 ? this.redlock.extend(lock, delay) : this.redlock.release(lock);
   }
 
-  /** Returns how the nodes voted when the package rejected a command. */
+  /** Reads from an error of the package `redlock` how the Redis nodes responded to the failed command. */
   async votesOf(failure: unknown): Promise<Votes> {
     const { attempts, message } = failure as Error & { readonly attempts?: RedlockLock['attempts'] };
     const votes = await attempts?.at(-1);
@@ -258,7 +271,10 @@ export class Quorum {
     }
   }
 
-  /** The value that a majority has under the key, or may have when some nodes are unavailable. */
+  /**
+   * Reads the lock's key on all Redis nodes, and returns the value that a majority has. Unreachable nodes count as if they had that value.
+   * Returns undefined if the lock is free.
+   */
   async read(key: string): Promise<string | undefined> {
     const values = await this.queryMajority(key, (client) => client.get(key));
     const away = this.clients.length - values.length;
@@ -288,13 +304,15 @@ export class Quorum {
   }
 
   /**
-   * Resolves to whether a failed take is sent once more: if it found the connections dead, or if the event loop was blocked. After
-   * a block, ioredis' timeouts fire before it reads the replies of healthy nodes.
+   * After a failed try to take a lock, waits for a majority of connections, and resolves to whether to try once more. A second try is made
+   * if the connections were found dead, or if the event loop was blocked. After a block, ioredis' timeouts fire before it reads the replies
+   * of healthy nodes.
    */
   private async awaitSecondTry(endsAt: number): Promise<boolean> {
     if (performance.now() < endsAt + MAX_TIMER_LAG_MS)
       return !this.hasMajority(isReady) && this.awaitMajority(endsAt);
-    // The overdue `socketTimeout` may still end the connections.
+    // The event loop was blocked, so ioredis' overdue `socketTimeout` may be about to close the connections. Lets that happen before
+    // checking them.
     await sleep(RECONNECT_POLL_MS);
     return this.awaitMajority(performance.now() + this.nodeTimeout);
   }
@@ -329,7 +347,10 @@ export class Quorum {
     return replies;
   }
 
-  /** Connects to all nodes. Returns the id of each one's process, and what it refuses. */
+  /**
+   * Connects to all Redis nodes. Returns each node's `run_id`, or its index if that is unknown, and for each node a message if it forbids a
+   * needed command.
+   */
   private async queryNodes(): Promise<[ids: (string | number)[], missing: (string | undefined)[]]> {
     const connected = Promise.allSettled(this.clients.map((client) => client.connect()));
     await Promise.race([connected, sleep(CONNECT_TIMEOUT_MS, undefined, { ref: false })]);
@@ -339,7 +360,10 @@ export class Quorum {
     ]);
   }
 
-  /** Tells the watch of evictions what a node says. Returns the id of its process, if the node replies. */
+  /**
+   * Sends `INFO` to a Redis node, and passes the reply to the `EvictionWatch`, which warns if the node can evict locks. Returns the node's
+   * `run_id`, if the node replies.
+   */
   private async queryInfo(client: Redis): Promise<string | undefined> {
     try {
       const info = fieldsOf(await client.info());
@@ -352,7 +376,10 @@ export class Quorum {
     }
   }
 
-  /** Says what a node refuses. A refused key is only logged, because an ACL may name the keys of each resource. */
+  /**
+   * Tests the lock's commands on a Redis node, and returns a message if some are forbidden. If only the made-up test key is forbidden, that
+   * is just logged, because an ACL may allow exactly the keys that the application locks.
+   */
   private async tryNode(client: Redis): Promise<string | undefined> {
     const address = addressOf(client.options);
     const replies = await tryCommands(client, ['EXISTS', 'GET', 'SET', 'DEL'], randomUUID()).catch(
@@ -366,7 +393,10 @@ export class Quorum {
     return missing.length === 0 ? undefined : new MissingRights(address, missing).message;
   }
 
-  /** Logs when a node is down, because the lock goes on working without a minority. */
+  /**
+   * Adds listeners that track whether a Redis node is up, and log when it goes down or comes back. Without the log, nobody would notice,
+   * because locks keep working while a majority is up.
+   */
   private watched(client: Redis): Redis {
     const { logger } = this;
     const address = addressOf(client.options);
@@ -380,7 +410,7 @@ export class Quorum {
     client.on('ready', () => {
       this.closes.set(client, 0);
       if (this.troubles.delete(client)) logger.log(`A node of quorumLock is back: ${address}.`);
-      // It may have come back with another policy.
+      // Checks the node's `maxmemory-policy` again, because it may have restarted with a policy that evicts locks.
       void this.queryInfo(client);
     });
     return client;
@@ -405,7 +435,10 @@ export class Quorum {
   }
 }
 
-/** Makes the claim for one try. Each try has its own value, so that a release that arrives late can't free the lock of a later try. */
+/**
+ * Returns the key and a new random value for one try to take a lock. Each try has its own value, so that a release that arrives late can't
+ * free the lock of a later try.
+ */
 export function newClaim(key: string): RedlockClaim {
   return { resources: [key], value: randomBytes(16).toString('hex'), expiration: Infinity };
 }
@@ -416,7 +449,10 @@ function clientOf({ options, prefix }: QuorumNode, commandTimeout: number): Redi
   return client;
 }
 
-/** The status changes only when the socket has closed. */
+/**
+ * Whether a command can be sent to this Redis node now. It also checks the socket, because ioredis keeps the status `ready` until the
+ * socket has fully closed.
+ */
 function isReady({ status, stream }: Redis): boolean {
   return status === 'ready' && stream.writable;
 }
@@ -424,7 +460,10 @@ function isReady({ status, stream }: Redis): boolean {
 /** How far clocks may drift apart, as a share of the lease. */
 const DRIFT = 0.01;
 
-/** The package ends a lease earlier: by the drift, and 2 ms for the precision of Redis. */
+/**
+ * Returns the lease to request so that `duration` milliseconds are usable. The package `redlock` subtracts a share for clock drift from
+ * each lease, and 2 ms for the precision of Redis.
+ */
 function withDrift(duration: number): number {
   return Math.ceil((duration + 3) / (1 - DRIFT));
 }
@@ -434,7 +473,10 @@ function isUnsent(error: Error): boolean {
   return error.message.includes('enableOfflineQueue');
 }
 
-/** Whether the node refused, because it has the key of another call, or none to extend. Other errors are no reply. */
+/**
+ * Whether this error means that a Redis node replied with a no: another call has the key, or there is no key to extend. Any other error
+ * counts as a missing reply.
+ */
 function isRefusal(error: Error): boolean {
   return error.name === 'ResourceLockedError';
 }

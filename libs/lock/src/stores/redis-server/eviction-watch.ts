@@ -11,15 +11,18 @@ import type { Logger } from '@nestjs/common';
 export type ServerInfo = ReadonlyMap<string, string>;
 
 interface Memory {
-  /** Undefined for a server that never evicts. */
+  /** The server's `maxmemory-policy`, or undefined if the server never evicts keys. */
   readonly policy: string | undefined;
   readonly evictedKeys: number;
 }
 
-/** Milliseconds between two looks at a server that can evict, or whose locks are in use. */
+/** Milliseconds between two `INFO` commands while a Redis server can evict keys, or while locks are in use. */
 const PAUSE = 3_000;
 
-/** Milliseconds between two looks otherwise, because some services charge per command. */
+/**
+ * Milliseconds between two `INFO` commands while no lock is in use and no server can evict keys. It is long, because some hosted Redis
+ * services charge per command.
+ */
 const IDLE_PAUSE = 60_000;
 
 /** Milliseconds between two warnings about evicted keys. */
@@ -27,7 +30,10 @@ const WARNING_PAUSE = 60_000;
 
 /** Watches whether servers can evict keys, and whether they do. An evicted lock can have two holders. */
 export class EvictionWatch {
-  /** Set by the strategy when it takes a lock. */
+  /**
+   * Whether a lock was requested since the last `INFO` check. The strategy sets this, so that the checks are more frequent while locks are
+   * in use.
+   */
   isInUse = false;
   private readonly servers = new Map<string, Memory>();
   private timer: NodeJS.Timeout | undefined;
@@ -44,13 +50,16 @@ export class EvictionWatch {
     private readonly queryInfo: () => void,
   ) {}
 
-  /** Describes a server that can evict, unless that is accepted. */
+  /** The error message for a Redis server that can evict keys. Undefined if there is no such server, or with `eviction: 'accept'`. */
   get problem(): string | undefined {
     const server = [...this.servers].find(([, { policy }]) => policy !== undefined);
     return server === undefined || this.isAccepted ? undefined : this.describe(server[0], server[1].policy);
   }
 
-  /** Logs no policy during the startup of a strategy, which fails with the {@link problem}. */
+  /**
+   * Suppresses the warning about a Redis eviction policy until `start` has settled. The startup throws the same text as an error: see
+   * {@link problem}.
+   */
   holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;
     return start.finally(() => (this.isQuiet = false));
@@ -98,7 +107,7 @@ export class EvictionWatch {
   }
 }
 
-/** Reads `name:value` lines, or other pairs. */
+/** Parses the `name:value` lines of Redis' `INFO` into a map. With other separators, it parses replies such as that of `CLIENT INFO`. */
 export function fieldsOf(text: string, separator: string | RegExp = /\r?\n/, equals = ':'): ServerInfo {
   const pairs = text.split(separator).map((line): [string, string] => {
     const at = line.indexOf(equals);

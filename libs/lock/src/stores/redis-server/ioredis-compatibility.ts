@@ -6,11 +6,11 @@ import * as ioredis from 'ioredis';
 import type { Redis, RedisOptions } from 'ioredis';
 import { exportOf, unsupportedPackageError } from '../../contracts/options/optional-packages.js';
 
-/** Undefined before version 5.2.5, where the class is only the default export. */
+/** The named export `Redis` of ioredis. It is undefined before ioredis 5.2.5, which has the class only as its default export. */
 const NamedRedis = exportOf(ioredis, 'Redis') as typeof Redis | undefined;
 const Client = NamedRedis ?? (exportOf(ioredis, 'default') as typeof Redis);
 
-/** What tells the versions apart. */
+/** The class `Command` of ioredis. Its `checkFlag` reveals whether the installed version supports sharded Pub/Sub. */
 const Command = exportOf(ioredis, 'Command') as
   | { checkFlag?(flag: string, command: string): boolean }
   | undefined;
@@ -20,7 +20,8 @@ export function newRedis(options: RedisOptions): Redis {
 }
 
 /**
- * A client of another copy of the package passes, because nothing on it leads to that copy.
+ * Checks that the installed ioredis supports sharded Pub/Sub. A client from a second copy of ioredis in `node_modules` passes unchecked,
+ * because that copy's version can't be found from the client.
  *
  * @throws {LockConfigurationError} the client would take the message of a sharded channel for the reply to a command.
  */

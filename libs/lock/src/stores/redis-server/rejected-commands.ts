@@ -5,14 +5,23 @@
 import { hash } from 'node:crypto';
 import type { Redis } from 'ioredis';
 
-/** An ACL forbids the command, or the server doesn't have it. Scripts and each version of Redis say it differently. */
+/**
+ * Matches the errors of Redis for a command that an ACL forbids, or that the server doesn't have. The wording differs inside scripts, and
+ * between versions of Redis.
+ */
 const REFUSAL =
   /NOPERM|ACL failure|user executing the script|unknown (redis )?(sub)?command|unsupported command|command.* (not (allowed|available|supported)|disabled)/i;
 
-/** States of a server that end by themselves. Their messages sound like refusals. */
+/**
+ * Matches the errors of a temporary state of Redis, such as full memory. Their texts can sound like a forbidden command, but must not count
+ * as one.
+ */
 const PASSING = /\b(OOM|MISCONF|READONLY|BUSY)\b/;
 
-/** How commands are tried. None writes, because the key doesn't exist. */
+/**
+ * For each Redis command, the Lua arguments with which the library tests that the command is allowed. None of these calls writes anything,
+ * because the test key doesn't exist.
+ */
 const HARMLESS = {
   TIME: '',
   EXISTS: ', KEYS[1]',
@@ -42,7 +51,7 @@ export function refusedBy(reply: unknown): 'command' | 'key' | 'channel' | undef
   return (object as 'key' | 'channel' | undefined) ?? 'command';
 }
 
-/** What to do about a failure that won't end by itself. Undefined for all others. */
+/** Returns advice for a Redis error that won't end by itself, such as a wrong password. Returns undefined for all other errors. */
 export function adviceOnRefusal(message: string): string | undefined {
   if (refusedBy(message) !== undefined) {
     return "Redis refuses something that the lock needs. Restart the application to learn what, or read Redis' ACL LOG.";
@@ -63,7 +72,10 @@ export function adviceOnRefusal(message: string): string | undefined {
   return undefined;
 }
 
-/** Why a server closes new connections. A full or protected one says so first, but ioredis mostly reports only the closing. */
+/**
+ * The part of an error message that lists why Redis may close a new connection. A server that is full or in protected mode sends its reason
+ * first, but ioredis mostly reports only that the connection closed.
+ */
 export const CUT_OFF_CAUSES =
   'may be down, expect TLS, need a password to leave protected mode, or have reached its maxclients';
 
@@ -72,7 +84,9 @@ export function isCutOff(message: string): boolean {
   return /ECONNRESET|EPIPE|Connection is closed|socket disconnected before/.test(message);
 }
 
-/** The commands that the server has rejected for that reason. */
+/**
+ * Returns the names of the tested commands that Redis has rejected for the given reason: the command, its key or its channel is forbidden.
+ */
 export function refusedIn(replies: Replies, reason: ReturnType<typeof refusedBy>): string[] {
   return [...replies].filter(([, reply]) => refusedBy(reply) === reason).map(([command]) => command);
 }
@@ -107,14 +121,15 @@ export async function tryCommands(
 }
 
 /**
- * Whether the server has replied with this error. Before ioredis 6, its name is that of its class, which a minifier changes. But
- * only one other error has a `command`: that of a pipeline whose connection has closed.
+ * Whether this error is a reply from Redis, as opposed to a failure of the connection. Before ioredis 6, the name `ReplyError` comes from
+ * the class, which a minifier renames. So an error with the property `command` counts too. The only other error with that property is
+ * "Command aborted", from a pipeline whose connection has closed.
  */
 export function isErrorReply(error: Error): boolean {
   return error.name === 'ReplyError' || ('command' in error && !error.message.startsWith('Command aborted'));
 }
 
-/** The reply, or the text of an error reply. Rejects when the connection breaks. */
+/** Resolves to Redis' reply to a command, or to the error's text if Redis replied with an error. Rejects only if the connection breaks. */
 export function replyTo(command: Promise<unknown>): Promise<unknown> {
   return command.catch((error: Error) => {
     if (!isErrorReply(error)) throw error;
@@ -122,7 +137,7 @@ export function replyTo(command: Promise<unknown>): Promise<unknown> {
   });
 }
 
-/** A server refuses what the lock needs. */
+/** The error for a Redis server that forbids commands, keys or channels that the lock needs. */
 export class MissingRights extends Error {
   constructor(address: string, missing: readonly string[]) {
     super(
