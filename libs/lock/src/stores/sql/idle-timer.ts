@@ -1,8 +1,8 @@
-/** Tells when a store has had no use for a while. A use is an operation that runs, or a lock that is held. */
+/** Calls back when a store has been idle for a while, which means that no operation is running and no lock is held. */
 export class IdleTimer {
   private operations = 0;
   private readonly holders = new Set<string>();
-  /** Counts the operations that have begun. */
+  /** The number of operations that have ever begun. If it is unchanged later, the store has stayed idle in between. */
   private begun = 0;
   private timer: NodeJS.Timeout | undefined;
   private isStopped = false;
@@ -31,7 +31,10 @@ export class IdleTimer {
     this.holders.add(owner);
   }
 
-  /** Call it before or during an operation, whose end starts the timer. */
+  /**
+   * Records that a call no longer holds its lock. Call this before or during an operation, because only `endOperation()` starts the idle
+   * timer.
+   */
   removeHolder(owner: string): void {
     this.holders.delete(owner);
   }

@@ -4,15 +4,16 @@ import { NoticeRows, type NoticeRow } from '../../sql/notice-rows.js';
 import { NoticeTimer } from '../../sql/notice-timer.js';
 import type { SqlResult } from './drivers/driver.js';
 
-/** How the store sends a statement for its table. */
+/** The functions of `SqlStore` that run a statement on the lease table. */
 interface Database {
   read(statement: (table: LeaseTable) => string): Promise<SqlResult>;
   write(statement: (table: LeaseTable) => string): Promise<void>;
 }
 
 /**
- * The notices of `sqlLock()`. The row of a lock names its holder and one waiter, but no method, and no call that waits in the holder's
- * own process. So without notices, other servers would see a hung lock as merely held.
+ * Writes and reads the notices of `sqlLock()`: extra rows in which a process reports the locks that it has held or awaited for long. A
+ * lock's own row names its holder and one waiter, but no method, and no call that waits in the holder's own process. So without notices,
+ * other servers would see a hung lock as merely held.
  */
 export class LeaseNotices extends NoticeRows implements LockNotices {
   private readonly timer = new NoticeTimer();

@@ -4,20 +4,26 @@ import type { SerialConnection } from './serial-connection.js';
 
 const PURGE_INTERVAL_MS = 60_000;
 
-/** The rows that one step looks at. Locks wait for their connection meanwhile. */
+/**
+ * How many rows the cleanup of the lease table scans with one statement. It is small, because lock statements wait for the same connection
+ * meanwhile.
+ */
 const ROWS_PER_STEP = 500;
 
-/** The rows that a purge looks at for each lock that this process took. With 4, at most about a quarter of all rows is overdue. */
+/**
+ * How many rows the cleanup scans for each lock that this process has taken since the last cleanup. With 4, at most about a quarter of the
+ * table's rows are overdue for deletion.
+ */
 const ROWS_PER_TAKE = 4;
 
 /**
- * Deletes unused rows of the lease table at the pace at which rows come. It walks round the table in the order of the ids, so the table
- * needs no second index, which every renewal would have to update. Every process does this, each from a random place.
+ * Deletes unused rows of the lease table, as fast as new rows are added. It scans the table in the order of the ids, and starts over at the
+ * end. So the table needs no second index, which every renewal would have to update. Every process does this, each from a random id.
  */
 export class LeasePurge {
   private after = randomBytes(4).toString('hex');
   private takes = 0;
-  /** Undefined until startup. */
+  /** The lease table to clean up. Undefined until `start()` is called. */
   private table: LeaseTable | undefined;
   private timer: NodeJS.Timeout | undefined;
   private last = { beganAt: 0, ended: Promise.resolve() };
@@ -29,7 +35,9 @@ export class LeasePurge {
     this.takes += 1;
   }
 
-  /** Purges once a minute. Resolves after a first, short purge, which is all that a script has time for. */
+  /**
+   * Starts deleting unused rows once a minute. Resolves after a first, short cleanup, which is the only one that a short-lived script gets.
+   */
   async start(table: LeaseTable): Promise<void> {
     if (this.table !== undefined || this.isStopped) return;
     this.table = table;
@@ -37,7 +45,10 @@ export class LeasePurge {
     await this.begin(table, 2);
   }
 
-  /** Stops the timer, and resolves when no purge runs. A due one runs first, because short uses may never reach the timer. */
+  /**
+   * Stops the cleanup timer while the store is idle, and resolves when no cleanup is running. A cleanup that is due runs first, because an
+   * application that locks only briefly now and then may never keep the timer running for a whole minute.
+   */
   pause(): Promise<void> {
     const { table, last } = this;
     clearInterval(this.timer);
@@ -63,9 +74,13 @@ export class LeasePurge {
     return ended;
   }
 
-  /** Goes on while it finds unused rows. After a failure, the next purge finds the same ones. */
+  /**
+   * Runs one cleanup: scans the lease table page by page, and goes on while it finds unused rows. After a failed statement it stops, and
+   * the next cleanup finds the same rows.
+   */
   private async run(table: LeaseTable, maxSteps: number): Promise<void> {
-    // Two, because the first may begin at the end of the table.
+    // The least number of pages to scan grows with the number of locks taken. It starts at two, because the first page may begin at the end
+    // of the table, and be almost empty.
     const minSteps = 2 + (this.takes * ROWS_PER_TAKE) / ROWS_PER_STEP;
     this.takes = 0;
     let ends = 0;
@@ -76,11 +91,11 @@ export class LeasePurge {
     }
   }
 
-  /** Resolves to the number of rows that it deleted. */
+  /** Scans the next page of the lease table, deletes the unused rows in it, and resolves to their number. */
   private step(table: LeaseTable): Promise<number> {
     return this.connection.do(async (run) => {
       const { rows } = await run(table.scan(this.after, ROWS_PER_STEP));
-      // Only digests get into a statement, whatever the table has.
+      // Skips any id that isn't a plain hash. The ids are put into SQL text, so a foreign row in the table could otherwise inject SQL.
       const ids = (some: typeof rows): string[] =>
         some.map((row) => String(row['id'])).filter((id) => /^\w+$/.test(id));
       const unused = ids(rows.filter((row) => row['unused'] === '1'));

@@ -10,12 +10,15 @@ import {
 } from '../../sql/lease-table.js';
 import type { SerialConnection, Run } from './serial-connection.js';
 
-/** Whether the owner has its row, was released by force, or has lost the row in another way. */
+/** The result of renewing a lease: it was renewed, it had been released by force, or it was lost in another way, such as expiry. */
 export type Renewal = 'renewed' | 'forced' | 'lost';
 
-/** The rows of a lease table through one connection. Calls of the same operation that wait for it share one statement. */
+/**
+ * Runs the operations on the lease table through one connection. While the connection is busy, calls of the same operation, such as several
+ * renewals, are collected into one statement.
+ */
 export class LeaseRows {
-  /** Resolves to the token, or to undefined if the lock was not free. */
+  /** Tries to take a lock. Resolves to its fencing token, or to undefined if the lock was not free. */
   readonly take: (take: RowTake) => Promise<number | undefined>;
   readonly renew: (change: RowChange) => Promise<Renewal>;
   readonly release: (change: RowChange) => Promise<void>;
@@ -54,7 +57,10 @@ export class LeaseRows {
     });
   }
 
-  /** Finds the token of each owner that has its row. */
+  /**
+   * Reads the rows back after one statement has tried to take several locks, because MySQL can't return a token for each. The returned
+   * function gives a call's fencing token, or undefined if the call didn't get its lock.
+   */
   private async tokensOf(
     changes: readonly RowChange[],
     run: Run,

@@ -5,13 +5,16 @@ import { failureIn, type SqlConnection, type SqlDriver, type SqlResult } from '.
 /** Sends one statement. */
 export type Run = (statement: string) => Promise<SqlResult>;
 
-/** How often a statement runs that the database undoes because of other ones. */
+/** The maximum number of tries for a statement that the database rolls back because of a conflict with another one, such as a deadlock. */
 const MAX_TRIES = 5;
 
-/** The most items of a batch. It keeps a statement below a megabyte. */
+/** The maximum number of lock operations that are combined into one SQL statement. It keeps a statement below a megabyte. */
 const MAX_BATCH = 200;
 
-/** The first login after a rest may take this many timeouts, because the database may have paused meanwhile. */
+/**
+ * After the connection was closed for being idle, the next login may take this many times the `timeout`, because a serverless database may
+ * have paused, and needs time to wake up.
+ */
 const TIMEOUTS_TO_WAKE = 3;
 
 interface Job {
@@ -27,19 +30,20 @@ interface Batch<Item, Result> {
 }
 
 /**
- * One connection, and the jobs that wait for it. They run in order. A broken connection is replaced at the next job, and each step of
- * a retry has the whole `timeout`. If a connection is open but silent, its job fails after `timeout`, and it is replaced.
+ * One database connection with a queue of work, which runs in order. A broken connection is replaced when the next work runs, and the new
+ * login and the repeated statement each get the whole `timeout`. If a connection is open but silent, the running work fails after
+ * `timeout`, and the connection is replaced.
  */
 export class SerialConnection {
   private connection: SqlConnection | undefined;
   private jobs: Job[] = [];
   private isWorking = false;
   private isClosed = false;
-  /** True from a rest until the next login. */
+  /** True from when the connection was closed for being idle until the next login. */
   private isResting = false;
   /** When the last login began. */
   private loginAt = -Infinity;
-  /** Ends the statement on its way. */
+  /** Rejects the wait for the running statement or login at once, with the given error. */
   private interrupt: ((error: Error) => void) | undefined;
 
   /** @param timeout - milliseconds that the database has for a login, and for a statement */
@@ -48,7 +52,10 @@ export class SerialConnection {
     private readonly timeout: number,
   ) {}
 
-  /** Runs work in its turn. Each of its statements may run twice. */
+  /**
+   * Queues work, and runs it when the connection is free. Each of its statements must be safe to run twice, because a statement is sent
+   * again after a lost connection.
+   */
   do<T>(work: (run: Run) => Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       this.jobs.push({ work: (run) => work(run).then(resolve), reject, askedAt: performance.now() });
@@ -57,8 +64,8 @@ export class SerialConnection {
   }
 
   /**
-   * Returns a function whose calls share one job while that waits for its turn. So the number of statements doesn't grow with
-   * the number of locks, and a single call waits for nothing.
+   * Returns a function that batches its calls: all items that arrive while the connection is busy are passed to one run of `work`. So the
+   * number of statements doesn't grow with the number of locks. If the connection is free, an item runs at once.
    *
    * @param work - resolves to a function that finds the result of an item
    */
@@ -67,7 +74,8 @@ export class SerialConnection {
   ): (item: Item) => Promise<Result> {
     let open: Batch<Item, Result> | undefined;
     return async (item) => {
-      // A batch from before a login fails with that, which a later item must not.
+      // An item joins the waiting batch only if no login has begun since the batch was queued. If that login fails, the batch fails with
+      // it, but a later item must get a try of its own.
       if (open?.loginAt === this.loginAt && open.items.length < MAX_BATCH) {
         open.items.push(item);
         return (await open.done)(item);
@@ -86,7 +94,7 @@ export class SerialConnection {
     };
   }
 
-  /** Ends the connection after the jobs that wait for it. The next job opens another. */
+  /** Closes the idle connection, after the work that is already queued. The next work opens a new connection. */
   rest(): void {
     this.do(() => {
       this.isResting ||= this.connection !== undefined;
@@ -115,8 +123,9 @@ export class SerialConnection {
   }
 
   /**
-   * Fails the jobs that wait, because each would otherwise wait as long again. A job that came after the login began is spared,
-   * since the server may be back by then, unless it has waited half a timeout.
+   * After the connection has failed, rejects the queued work with the same error, because each piece would otherwise wait for a timeout of
+   * its own. Work that was queued after the last login began stays, since the server may be back by then, unless that work has already
+   * waited half a `timeout`.
    */
   private shareFailure(error: unknown): void {
     const until = Math.max(this.loginAt, performance.now() - this.timeout / 2);
@@ -135,7 +144,8 @@ export class SerialConnection {
         if (failure === 'conflict' && tries < MAX_TRIES) continue;
         if (failure !== undefined && failure !== 'read-only') throw error;
         this.drop();
-        // An old connection may have died unnoticed, or may lead to the former primary. A silent server gets no second try.
+        // Tries again on a new connection only if an older one failed quickly. That connection may have died unnoticed, or may lead to the
+        // former primary after a failover. A server that didn't respond gets no second try.
         if (isNew || performance.now() - sentAt > this.timeout / 2) throw error;
       }
     }
@@ -148,7 +158,8 @@ export class SerialConnection {
       if (this.connection !== connection) return;
       const { interrupt } = this;
       this.drop();
-      // A driver may forget the statement of a connection that we have ended. Its own error comes first, and tells more.
+      // Rejects the running statement, because a driver may never settle it once the connection is ended. `setImmediate` lets the driver's
+      // own error come first, which tells more.
       setImmediate(() => interrupt?.(new Error('the connection was closed')));
     });
     this.connection = connection;

@@ -15,10 +15,13 @@ import { IdleTimer } from './idle-timer.js';
 import { SerialConnection, type Run } from './serial-connection.js';
 import { scriptAdvice, type TableSettings } from './table-setup.js';
 
-/** The longest time for which the unused connection stays open. An open dashboard polls more often. */
+/**
+ * The longest time for which the connection for job records stays open while unused. An open dashboard polls more often than this, so it
+ * keeps its connection.
+ */
 const MAX_IDLE_MS = 5_000;
 
-/** The least time between two purges of one process. */
+/** The least time between two deletions of expired job records by one process. */
 const PURGE_INTERVAL_MS = 3_600_000;
 
 /** All durations are milliseconds. */
@@ -32,7 +35,7 @@ type Work<T> = (table: JobTable, run: Run) => Promise<T>;
 export class SqlJobStore implements JobStore {
   private readonly connection: SerialConnection;
   private readonly idle: IdleTimer;
-  /** Undefined until a statement has found it, and after one has missed it. */
+  /** The table of job records, once a statement has shown that it exists. It is reset when a statement finds the table missing. */
   private table: JobTable | undefined;
   /** Why this process could not create the table, when it last tried. */
   private refusal: LockConfigurationError | undefined;
@@ -50,7 +53,10 @@ export class SqlJobStore implements JobStore {
     return this.withCreatedTable(async (table, run) => recordOf((await run(table.read(id))).rows[0]));
   }
 
-  /** Where a job would have created the table, its absence means that there is no job. */
+  /**
+   * Returns all job records. A missing table means that there is no job yet, because the first job creates the table. If the table may not
+   * or could not be created, this throws instead.
+   */
   list(): Promise<readonly StoredText[]> {
     return this.withTable(
       async (table, run) => (await run(table.list())).rows.map(recordOf),
@@ -89,7 +95,8 @@ export class SqlJobStore implements JobStore {
       try {
         await run(table.create());
       } catch (error) {
-        // On PostgreSQL, a process fails if another one creates the table at the same time.
+        // If CREATE TABLE fails, the work is tried anyway. On PostgreSQL, that statement fails when another process creates the table at
+        // the same time.
         return work(table, run).catch(() => {
           if (!this.isLasting(error)) throw error;
           throw (this.refusal = this.unusable("can't create", table, error));
@@ -99,14 +106,15 @@ export class SqlJobStore implements JobStore {
     });
   }
 
-  /** @param whenMissing - runs instead if the table is missing, and may be created */
+  /** @param whenMissing - runs in place of `work` if the table of job records is missing and the option `createTable` is on */
   private async withTable<T>(work: Work<T>, whenMissing: Work<T>): Promise<T> {
     const { strategy, timeout } = this.settings;
     const askedAt = performance.now();
     this.idle.beginOperation();
     try {
       return await this.connection.do(async (run) => {
-        // Otherwise each would wait for all before it, while another session locks the table.
+        // Fails work that has already spent its `timeout` in the connection's queue. While another session locks the table, each queued
+        // operation would otherwise wait for the timeouts of all operations before it.
         if (performance.now() - askedAt > timeout) throw new Error(`no answer within ${timeout} ms`);
         const table = this.table ?? (await this.locate(run));
         return this.attempt(table, (statement) => run(table.guard(statement)), work, whenMissing).catch(
@@ -141,7 +149,7 @@ export class SqlJobStore implements JobStore {
     return whenMissing(table, run);
   }
 
-  /** It is beside the lease table. */
+  /** Returns the table of job records, which is in the same schema as the lease table. It doesn't check that the table exists. */
   private async locate(run: Run): Promise<JobTable> {
     const { driver, settings } = this;
     const schema = settings.schema ?? (await run(driver.findSchema)).rows[0]?.['home'];
@@ -152,7 +160,10 @@ export class SqlJobStore implements JobStore {
     );
   }
 
-  /** Whether only a migration helps. */
+  /**
+   * Whether the error means that the table is missing, has other columns or is forbidden. Retrying doesn't help then, only a migration
+   * does.
+   */
   private isLasting(error: unknown): boolean {
     const failure = failureIn(this.driver, error);
     return failure === 'schema' || failure === 'no table';

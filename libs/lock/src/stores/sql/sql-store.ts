@@ -53,10 +53,13 @@ import { LeaseRows } from './lease-rows.js';
 import { SqlJobStore } from './sql-job-store.js';
 import { setUpTable, type TableSettings } from './table-setup.js';
 
-/** What a reservation lasts beyond two pauses of its waiter. A waiter that dies blocks a free lock for that long. */
+/**
+ * The longest waiter reserves a lock in its row, so that it gets the lock next. That reservation lasts for two of the waiter's polling
+ * intervals plus this margin. If the waiter dies, the free lock stays blocked until the reservation expires.
+ */
 const RESERVATION_SLACK_MS = 350;
 
-/** How long a renewal waits for its own connection before it also uses the other. */
+/** How long a lease renewal waits on the dedicated connection for renewals, before it is also sent on the main connection. */
 const MAX_RENEWAL_WAIT_MS = 500;
 
 const LIST_PAGE = 1_000;
@@ -65,11 +68,13 @@ const LIST_PAGE = 1_000;
 export interface SqlSettings extends TableSettings {
   readonly timeout: number;
   readonly idleTimeout: number;
-  /** The longest pause of a waiter. */
+  /** The longest time that a waiter sleeps between two polls of the database. */
   readonly maxPause: number;
 }
 
-/** The table, once it is known to exist. */
+/**
+ * The lease table once it is known to exist, with access to its rows through the main connection and through the connection for renewals.
+ */
 interface Ready {
   readonly table: LeaseTable;
   readonly rows: LeaseRows;
@@ -90,7 +95,10 @@ export class SqlStore implements AdvisingStore {
   private readonly purge: LeasePurge;
   private readonly idle: IdleTimer;
   private ready: Ready | undefined;
-  /** A job of the connection, so that no operation shares the failure of a setup that is older than it. */
+  /**
+   * Finds or creates the lease table. It runs in the connection's queue instead of being one cached promise, so that an operation never
+   * fails with the error of a setup that began before it.
+   */
   private readonly findTable: (_: void) => Promise<Ready>;
 
   constructor(
@@ -106,20 +114,23 @@ export class SqlStore implements AdvisingStore {
       const ready = (this.ready ??= this.readyWith(await setUpTable(driver, settings, run)));
       return () => ready;
     });
-    // A waiter is no use between its tries, so its pauses must be shorter.
+    // The idle timer doesn't see a waiter that sleeps between two polls. So the idle delay must be longer than that sleep, or the
+    // connections would close while a call waits.
     const delay = Math.max(settings.idleTimeout, 2 * settings.maxPause);
     this.idle = new IdleTimer(delay, (isStillIdle) => void this.rest(isStillIdle));
   }
 
   /** @throws {LockConfigurationError} the table is missing, is another one, or may not be used. */
   async connect(): Promise<void> {
-    // Now, because the server may have no connection left at the first renewal.
+    // Opens the connection for lease renewals at startup, because the database may have no free connection left when the first renewal is
+    // due.
     const spare = this.renewalConnection.do((run) => run('SELECT 1')).catch(() => undefined);
     try {
       await this.withTable(() => spare);
     } catch (error) {
       if (error instanceof LockConfigurationError) {
-        // After a migration it is connected again.
+        // If only the table is unusable, the connections are closed but can reopen, because `connect()` is called again after a migration.
+        // Any other configuration error closes the store for good.
         await (isTableError(error) ? this.rest(() => true) : this.close());
         throw error;
       }
@@ -148,7 +159,8 @@ export class SqlStore implements AdvisingStore {
     const { key, owner, duration } = claim;
     const { id } = lockIdentity(key);
     return this.withTable(async ({ rows }) => {
-      // A refused take locks the row and writes to the log, so waiters look first.
+      // A waiter that was refused before reads the row first, and tries to take the lock only if it looks free. Even an unsuccessful try
+      // would lock the row and write to the database's log.
       let row = claim.wasRefused ? await rows.read(id) : undefined;
       if (isOpenFor(owner, row)) {
         // A new lease lasts for one `ttl`. So a `holdAtLeast` above the `ttl` needs a further statement, which extends the lease.
@@ -163,13 +175,17 @@ export class SqlStore implements AdvisingStore {
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
-      // A free lock that is reserved doesn't count as busy, so even a non-waiting call waits for the reservation. If its waiter has stopped
-      // polling, the reservation expires within about half a second with the default `retryDelay`.
+      // The lock is free, but may be reserved for a waiter that has waited longer. That doesn't count as busy, so even a call with
+      // `waitTime: 0` keeps trying until the other waiter takes the lock or its reservation expires. If that waiter has stopped polling,
+      // this takes about half a second with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }
 
-  /** Uses the other connection too if its own is slow or broken. A firewall may have dropped that one without a word. */
+  /**
+   * Renews a lease on the dedicated connection for renewals. If that connection is slow or broken, as when a firewall has silently dropped
+   * it, the renewal is also sent on the main connection.
+   */
   async renew({ key, owner }: StoredLease, duration: number): Promise<boolean> {
     const change = { id: lockIdentity(key).id, owner, duration };
     const renewal = await this.withTable(({ rows, renewals }) =>
@@ -195,7 +211,7 @@ export class SqlStore implements AdvisingStore {
     const text = search.toLowerCase();
     const size = text === '' && limit < LIST_PAGE ? Math.max(0, Math.ceil(limit)) : LIST_PAGE;
     return this.withTable(async ({ table }) => {
-      // By key, because rows can move to the next page meanwhile.
+      // Collects the locks by key, because a row can move to the next page between two queries, and would be listed twice.
       const found = new Map<string, LockState>();
       for (let offset = 0; found.size < limit; offset += size) {
         const { rows } = await this.connection.do((run) => run(table.list(search, size, offset)));
@@ -208,13 +224,17 @@ export class SqlStore implements AdvisingStore {
     });
   }
 
-  /** Frees only the holder that it has read, so a statement that runs twice leaves the next one alone. */
+  /**
+   * Releases a lock by force. It reads the holder's fencing token, and frees the row only for that token. So if the statement is sent
+   * twice, the next holder keeps its lock.
+   */
   forceRelease(key: string, token?: number): Promise<boolean> {
     const { id } = lockIdentity(key);
     return this.withTable(async ({ table, rows }) => {
       const row = await rows.read(id);
       if (row === undefined || row.remaining <= 0 || (token ?? row.token) !== row.token) return false;
-      // The marker comes first, because the holder may renew between the two.
+      // First writes a marker row, from which the holder's next renewal learns that it was released by force. In the other order, a renewal
+      // between the two statements would find the lock gone without a reason.
       if (row.owner !== '') await this.connection.do((run) => run(table.markForced(row)));
       await this.connection.do((run) => run(table.free(id, row.token)));
       return true;
@@ -238,7 +258,8 @@ export class SqlStore implements AdvisingStore {
   /** @throws {LockUnavailableError} the database can't be reached. */
   private async readNotices(statement: (table: LeaseTable) => string): Promise<SqlResult> {
     try {
-      // On the main connection, as `list` does. The other one could take the server's last free connection from the locks.
+      // Reads on the main connection, as `list` does. Opening the connection for renewals just for this read could use up the database's
+      // last free connection, which a lock may need.
       return await this.withTable(({ table }) => this.connection.do((run) => run(statement(table))));
     } catch (cause) {
       if (cause instanceof LockError) throw cause;
@@ -246,13 +267,19 @@ export class SqlStore implements AdvisingStore {
     }
   }
 
-  /** Never sets the table up, because that would use the connection of the takes. */
+  /**
+   * Writes this process's notices, the rows that report long-held or long-awaited locks. It does nothing before the table is set up,
+   * because the setup would run on the main connection, and delay calls that take locks.
+   */
   private async writeNotices(statement: (table: LeaseTable) => string): Promise<void> {
     if (this.ready === undefined) return;
     await this.withTable(({ table }) => this.renewalConnection.do((run) => run(statement(table))), false);
   }
 
-  /** Sends nothing more until the next operation. */
+  /**
+   * Stops the cleanup of old rows and closes both connections, so that a serverless database can pause. The next operation starts them
+   * again.
+   */
   private async rest(isStillIdle: () => boolean): Promise<void> {
     await this.purge.pause();
     if (!isStillIdle()) return;
@@ -260,19 +287,25 @@ export class SqlStore implements AdvisingStore {
     this.renewalConnection.rest();
   }
 
-  /** Reserves the row for a call that waits, if none has waited longer. Resolves to whether it expects to be next. */
+  /**
+   * Records a waiting call in the lock's row as the one that gets the lock next, unless another waiter has waited longer. Resolves to
+   * whether the call expects to be next.
+   */
   private async reserve(rows: LeaseRows, { id, next }: LeaseRow, claim: LeaseClaim): Promise<boolean> {
     const { owner, patience } = claim;
     const waited = Math.floor(claim.waited);
     const isOwn = next?.owner === owner;
     if (patience === 0 || (next !== undefined && !isOwn && next.waited >= waited)) return isOwn;
-    // It ends with the wait, so a call that gives up leaves nothing.
+    // The call's reservation of the lock never lasts beyond its `waitTime`, so a call that gives up doesn't block other waiters.
     const duration = Math.ceil(Math.min(2 * this.settings.maxPause + RESERVATION_SLACK_MS, patience));
     if (!isOwn || next.remaining < 0.7 * duration) await rows.reserve({ id, owner, waited, duration });
     return true;
   }
 
-  /** Sets the table up at the first use, and again after it has gone. */
+  /**
+   * Runs work on the lease table. The table is found or created at the first use. If a statement later finds it missing or unusable, it is
+   * set up again, and the work is repeated once.
+   */
   private async withTable<T>(work: (ready: Ready) => Promise<T>, mayRepeat = true): Promise<T> {
     this.idle.beginOperation();
     this.purge.resume();
@@ -307,13 +340,17 @@ export class SqlStore implements AdvisingStore {
   }
 }
 
-/** Undefined unless the server has refused the login for a reason that waiting doesn't mend. */
+/**
+ * Returns advice if the database has rejected the login for a reason that won't end by itself, such as a wrong password. Returns undefined
+ * for other errors.
+ */
 function adviceOnLogin(error: unknown): string | undefined {
   const turnOnTls = 'turn TLS on in the URL or options of sqlLock().';
   if (requiresTls(error)) return `The server takes only encrypted connections, so ${turnOnTls}`;
   if (isAccountLocked(error)) return 'Unlock that account, or give sqlLock() another.';
   if (!isRefusedLogin(error)) return undefined;
-  // PostgreSQL doesn't say which part of the connection its rules miss. The file's name is the same in all its languages.
+  // The advice names all causes, because PostgreSQL doesn't say whether host, user, database or TLS failed to match its rules. The error is
+  // recognized by the name `pg_hba.conf`, which is the same in every language of the server's messages.
   if (errorText(error).includes('pg_hba.conf'))
     return `If the server takes only encrypted connections, ${turnOnTls} Otherwise allow this host, user and database in pg_hba.conf.`;
   const check = 'Check the URL or options of sqlLock(): the database, the user and the password.';
@@ -338,7 +375,7 @@ function holderOf({ owner, token, takenAt, heldFor, remaining }: LeaseRow): Lock
   return { name: processOf(owner), since: new Date(takenAt), heldFor, remaining, token };
 }
 
-/** Starts the fallback when the first has failed, or has no response after `delay` milliseconds. The first response counts. */
+/** Starts `fallback` when `first` has failed, or hasn't settled after `delay` milliseconds. Resolves to whichever result comes first. */
 function withFallback<T>(first: Promise<T>, delay: number, fallback: () => Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
     let second: Promise<T> | undefined;

@@ -14,7 +14,8 @@ export interface TableSettings {
 }
 
 /**
- * Names the CLI command that prints the SQL of a table. An administrator who runs that SQL has another `search_path` than the application.
+ * Returns the advice that names the CLI command that prints the SQL of a table. For a table outside the default schema, the command
+ * includes `--schema`, because the administrator who runs the SQL has another `search_path` than the application.
  */
 export function scriptAdvice(
   { id }: SqlDriver,
@@ -40,7 +41,8 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
     throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
-  // Only for a missing table, because other servers may have their locks in one that exists.
+  // This advice to choose another schema is added only if the table is missing. If the table exists, other servers may have their locks in
+  // it, and a server with another schema would not exclude them.
   const elsewhere =
     settings.schema === undefined && driver.id === 'postgres'
       ? ' If it belongs in another schema, give sqlLock() the option schema on all servers.'
@@ -72,7 +74,8 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
   try {
     await run(table.create());
   } catch (error) {
-    // On PostgreSQL, a process fails if another one creates the table at the same time.
+    // If CREATE TABLE fails, checks whether the table exists by now. On PostgreSQL, that statement fails when another process creates the
+    // table at the same time.
     return check().catch(() => explain(error, "can't create", elsewhere));
   }
   return check().catch((error: unknown) => explain(error, "can't use"));

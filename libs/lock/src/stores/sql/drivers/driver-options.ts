@@ -9,7 +9,7 @@ import { type StoreUrl, UNSET_ADVICE } from '../../store-url.js';
 type Options = Readonly<Record<string, unknown>>;
 type Kind = StoreUrl['kind'];
 
-/** How each driver names a URL. It ignores the other names, and dials localhost. */
+/** The name of the option in which each driver expects a URL. A driver ignores a URL under any other name, and connects to localhost. */
 const OWN_URL: Partial<Record<Kind, string>> = { postgres: 'connectionString', mysql: 'uri' };
 const URLS = ['url', 'connectionString', 'uri'];
 const ADDRESSES = ['host', 'socketPath', 'stream', ...URLS];
@@ -26,12 +26,15 @@ export function refuseUnsetAddress(options: object): void {
   throw new LockConfigurationError(`sqlLock: options.${unset} is not set. ${UNSET_ADVICE}.`);
 }
 
-/** A URL among the options that the driver would ignore or can't read, and the other options. */
+/**
+ * Finds a URL in the driver's options that the driver would ignore or can't parse, such as `url` where pg expects `connectionString`.
+ * Returns the option's name, the URL and the remaining options.
+ */
 export function urlAmong(
   options: object,
   kind: Kind | undefined,
 ): { readonly name: string; readonly url: unknown; readonly others: object } | undefined {
-  // The error of mysql2 would have the password.
+  // A `uri` that can't be parsed is kept from mysql2, because its error would contain the password.
   const isUnreadable = kind === 'mysql' && !URL.canParse(String((options as Options)['uri']));
   const name = URLS.find(
     (each) => (isUnreadable || each !== (kind && OWN_URL[kind])) && (options as Options)[each],
@@ -48,7 +51,7 @@ export function urlAmong(
 export function withTls(options: object, kind: Kind): object {
   const { ssl: given } = options as Options;
   const read = tlsOf(given);
-  // mysql2 takes no `true`.
+  // mysql2 rejects `ssl: true`, so it gets an empty object, which also turns TLS on.
   const ssl = read === true && kind === 'mysql' ? {} : read;
   return ssl === given ? options : { ...options, ssl };
 }

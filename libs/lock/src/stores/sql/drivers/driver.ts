@@ -9,15 +9,15 @@ import type { LeaseTable } from '../../../sql/lease-table.js';
 /** The response to one statement. Values are text or null, whatever parsers the application has set. */
 export interface SqlResult {
   readonly rows: readonly Readonly<Record<string, unknown>>[];
-  /** Number of rows that it changed. */
+  /** The number of rows that the statement changed. */
   readonly count: number;
-  /** Only MySQL and MariaDB have one. */
+  /** The statement's `LAST_INSERT_ID()`. Only MySQL and MariaDB report one. */
   readonly insertId?: number;
 }
 
 /** One connection of the strategy's own, so its statements never join a transaction of the application. */
 export interface SqlConnection {
-  /** Resolves when it can run statements. */
+  /** Resolves when the connection has logged in, and can run statements. */
   readonly opened: Promise<void>;
   /** Runs one statement, and commits it. */
   run(statement: string): Promise<SqlResult>;
@@ -26,20 +26,23 @@ export interface SqlConnection {
 }
 
 /**
- * What an error means. `conflict`: the statement was undone because of another one, and can run again. `no table`. `schema`: the
- * table is another one, or may not be used. `read-only`: the server is a replica.
+ * The kinds of database errors that the store handles:
+ * - `conflict`: the statement was rolled back because of another one, as in a deadlock, and can run again.
+ * - `no table`: the table doesn't exist.
+ * - `schema`: the table has other columns than expected, or the user lacks a right to it.
+ * - `read-only`: the server is a replica.
  */
 export type SqlFailure = 'conflict' | 'no table' | 'schema' | 'read-only';
 
 /** A driver package, such as `pg`, together with the settings for one database. */
 export interface SqlDriver {
-  /** For messages. */
+  /** The name of the database product in messages, such as `PostgreSQL`. */
   readonly name: string;
   /** The database's name in the CLI command `schema`. */
   readonly id: string;
-  /** Returns the `home` of the table, where no schema is given. */
+  /** A SQL query that returns the schema for the library's tables, in the column `home`. It is used if the option `schema` is not set. */
   readonly findSchema: string;
-  /** The codes of errors, by what they mean. */
+  /** The database's error codes for each kind of failure. */
   readonly failures: Readonly<Record<SqlFailure, readonly (string | number)[]>>;
   tableIn(schema: string): LeaseTable;
   jobTableIn(schema: string): JobTable;
@@ -50,7 +53,10 @@ export interface SqlDriver {
   open(timeout: number, onBreak: () => void): SqlConnection;
 }
 
-/** Where the settings of connections come from. They are read for each connection, and a pool comes before the others. */
+/**
+ * The sources of a driver's connection settings. They are read again for each new connection. If there is a `pool`, its settings are used
+ * in place of the others.
+ */
 export interface DriverSource {
   readonly url?: string;
   readonly options?: object;
@@ -62,8 +68,8 @@ export interface DriverSource {
 export const APPLICATION_NAME = 'nestjs-distributed-lock';
 
 /**
- * The idle time before TCP keep-alives, unless the driver's options set another. Firewalls forget connections that are silent for a few
- * minutes. It also replaces 0, which means the system's two hours.
+ * How long a connection is idle before TCP keep-alives begin, because firewalls drop connections that are silent for a few minutes. The
+ * driver's options can set another time, except 0, which would mean the system's default of two hours.
  */
 export const KEEP_ALIVE_MS = 10_000;
 

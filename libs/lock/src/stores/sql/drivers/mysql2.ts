@@ -18,48 +18,58 @@ import {
 } from './driver.js';
 import { loadMysql2 } from './packages.cjs';
 
-/** What is used of the package. Its types lack this constructor, and the socket. */
+/**
+ * The parts of the package `mysql2` that this driver uses. They are declared here, because the package's own types lack the constructor
+ * `Connection` and its socket.
+ */
 interface Mysql2 {
   createPool(options: object): MysqlPool & { end(): void };
   readonly Connection: new (options: { config: object }) => Connection & { readonly stream: Socket };
 }
 
-/** What is read of a pool with callbacks. One with promises has it in `pool`. */
+/** The parts of a callback pool of mysql2 that this driver uses. A pool of `mysql2/promise` has such a pool in its property `pool`. */
 interface MysqlPool {
   readonly config: { readonly connectionConfig: ConnectionConfig };
   emit(event: 'connection', connection: Connection): unknown;
 }
 
-/** The options of a connection, as the package has read them. */
+/** The options of a connection, after mysql2 has parsed them. */
 interface ConnectionConfig {
   readonly clientFlags: number;
   readonly keepAliveInitialDelay?: number;
 }
 
-/** Numbers of the protocol: a capability of the client, and the collation `utf8mb4_unicode_ci`. */
+/**
+ * Two constants of the MySQL protocol: the client flag that allows several statements in one query, and the id of the collation
+ * `utf8mb4_unicode_ci`.
+ */
 const MULTI_STATEMENTS = 0x1_0000;
 const UTF8MB4 = 224;
 
-/** Replaces the options that would change statements or their responses. */
+/** Overrides those of the application's mysql2 options that would change the library's statements or the form of their results. */
 const PLAIN = {
   typeCast: (field: TypeCastField) => field.string('utf8'),
-  // No statement has placeholders, and the search for them takes 3 µs.
+  // Skips mysql2's search for placeholders, which takes 3 µs per statement. The library's statements have none.
   queryFormat: (statement: string) => statement,
   namedPlaceholders: false,
   rowsAsArray: false,
   nestTables: undefined,
-  // A stack trace per statement costs more than the rest of the driver.
+  // Stops mysql2 from capturing a stack trace for each statement, which costs more than the rest of the driver.
   trace: false,
 };
 
 const READ_ONLY = 1290;
 
-/** {@link IS_WRITABLE} as a statement of its own. It also works where the setting is a word. */
+/**
+ * A statement that fails if the server has `read_only` on. It makes the same check as the expression {@link IS_WRITABLE}, but also works on
+ * servers where `read_only` is a word such as `OFF` instead of a number.
+ */
 const CHECK_WRITABLE = "SET @is_writable = ~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
 
 /**
- * Returns the `setting` 0 if {@link IS_WRITABLE} works inside a write. The setting must be a number, and replicas must get the rows of such
- * a write, instead of evaluating it again with their own `read_only`.
+ * A query that tests whether a write can check the server's `read_only` within the same statement, by the expression {@link IS_WRITABLE}.
+ * If so, the column `setting` is 0. For that, `read_only` must be a number, and replication must not be statement-based, or replicas would
+ * evaluate the check again with their own `read_only`.
  */
 const CAN_CHECK_INSIDE = `SELECT @@global.read_only AS setting FROM DUAL
   WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'`;
@@ -73,14 +83,15 @@ export function isMysqlPool(pool: object): boolean {
 /** @throws {LockConfigurationError} the package is not installed. */
 export function mysqlDriver(source: DriverSource): SqlDriver {
   const mysql = requirePackage<Mysql2>('mysql2', loadMysql2);
-  // Read for each connection, because the password may be renewed.
+  // Returns a mysql2 pool from which to copy the connection settings. It is called for each new connection, because the application may
+  // have rotated the password.
   const readSource = (): MysqlPool => {
     const { pool } = source;
     if (pool) return corePool(pool);
     const { url, options, password } = source;
     return unusedPool(mysql, password ? { ...options, password: password() } : options, url);
   };
-  // Wrong options fail the startup.
+  // Reads the options once now, so that wrong options throw at startup.
   readSource();
   return {
     name: 'MySQL or MariaDB',
@@ -113,7 +124,8 @@ export function mysqlDriver(source: DriverSource): SqlDriver {
         await new Promise<void>((resolve, reject) =>
           connection.connect((error) => (error ? reject(error) : resolve())),
         );
-        // The application may choose its role or database there.
+        // Runs the application's listeners for the pool's event `connection`, because they may set the role or the database of each new
+        // connection.
         core.emit('connection', connection);
         Object.assign(config, PLAIN);
         const wait = seconds(timeout);
@@ -138,7 +150,7 @@ export function mysqlDriver(source: DriverSource): SqlDriver {
   };
 }
 
-/** Only reads the options, as every version of the package can. It never connects. */
+/** Creates a pool only to have mysql2 parse the options, which works in every version of mysql2. The pool never connects. */
 function unusedPool(mysql: Mysql2, options: object | undefined, uri: string | undefined): MysqlPool {
   const pool = mysql.createPool(
     uri === undefined
@@ -150,7 +162,10 @@ function unusedPool(mysql: Mysql2, options: object | undefined, uri: string | un
   return pool;
 }
 
-/** A copy for a connection of the strategy. Its character set can spell the name of every database. */
+/**
+ * Copies a pool's connection settings for a connection of the library's own. The copy uses `utf8mb4`, so that any database name can be
+ * written in a statement.
+ */
 function ownConfig(given: ConnectionConfig): object {
   const copy = Object.create(
     Object.getPrototypeOf(given) as object,
@@ -164,7 +179,10 @@ function ownConfig(given: ConnectionConfig): object {
   });
 }
 
-/** The first check keeps writes off a replica. The second covers a statement that waited while the setting changed. */
+/**
+ * Wraps a statement in two checks that fail if the server is `read_only`. The first check keeps writes off a replica. The second catches a
+ * server that became read-only while the statement was waiting.
+ */
 function betweenChecks(statement: string): string {
   return `${CHECK_WRITABLE};${statement.replaceAll(IS_WRITABLE, '~0')};${CHECK_WRITABLE}`;
 }

@@ -4,13 +4,15 @@ import type { DriverSource, SqlDriver } from './driver.js';
 
 type Options = Readonly<Record<string, unknown>>;
 
-/** The codes of a wrong password: of MySQL, PostgreSQL and PgBouncer. */
+/** The error codes with which MySQL, PostgreSQL and PgBouncer reject a wrong password. */
 const DENIED: readonly unknown[] = ['ER_ACCESS_DENIED_ERROR', NO_PUBLIC_KEY, '28P01', '28000', '08P01'];
 
 /**
- * Lets each connection read the password from the application's own options, of which the source may have a copy. The last password
- * stays if the application deletes it, or reuses the object for another account. If a changed one is denied, that of the copy is
- * tried, because the application may only have masked it for a log.
+ * Creates a driver that supports password rotation: each new connection reads the password from the application's own `options` object,
+ * even if `source` has only a copy of that object.
+ *
+ * If the application deletes the password, or reuses the object for another account, the last password stays in use. If the database
+ * rejects a changed password, the one in the copy is tried, because the application may only have masked the password for a log.
  */
 export function followPassword(
   driverOf: (source: DriverSource) => SqlDriver,
@@ -20,9 +22,10 @@ export function followPassword(
   ofUrl?: string,
 ): SqlDriver {
   const used = source.options as Options;
-  // mysql2 would prefer a password that is added later to that of the URL.
+  // If the password is in a MySQL URL, the options are not watched for a new one. mysql2 would prefer a password that is added to the
+  // options later to the one in the URL.
   if (kind === 'mysql' && ofUrl !== undefined && !used['password']) return driverOf(source);
-  // Calls no getter, whose token may not exist yet.
+  // Reads the first password without calling a getter. A getter may return an access token that doesn't exist yet at startup.
   let last: unknown = Object.getOwnPropertyDescriptor(used, 'password')?.value;
   let isRetry = false;
   const password = (): unknown => {

@@ -14,7 +14,10 @@ import { pgDriver } from './pg.js';
 
 type Options = Readonly<Record<string, unknown>>;
 
-/** What is read of TypeORM's drivers. That of PostgreSQL has `master`, and that of MySQL and MariaDB the rest. */
+/**
+ * The parts of TypeORM's drivers that this file reads. The PostgreSQL driver has its pool in `master`. The driver for MySQL and MariaDB has
+ * `pool` or `poolCluster`, and `createConnectionOptions`.
+ */
 interface TypeormDriver {
   readonly options: Options & {
     readonly type?: string;
@@ -28,20 +31,22 @@ interface TypeormDriver {
   createConnectionOptions(options: object, credentials: object): object;
 }
 
-/** A database, and the schema that its settings name. */
+/** The driver for a database, and the schema that the TypeORM data source is configured with. */
 export interface Database {
   readonly driver: SqlDriver;
   readonly schema?: string | undefined;
 }
 
 /**
+ * Returns the driver and the schema for the option `dataSource` of `sqlLock()`.
+ *
  * @param given - a data source, or its name in the application
- * @throws {LockConfigurationError} it is none of PostgreSQL, MySQL or MariaDB. For a name, the first use throws that.
+ * @throws {LockConfigurationError} the data source is not for PostgreSQL, MySQL or MariaDB. If a name is given, its first use throws this.
  */
 export function databaseOf(given: unknown, nest: StrategyContext): Database {
   if (typeof given !== 'string') return read(given);
   let found: Database | undefined;
-  // The data source may still be loading when the strategy is built.
+  // Looks the data source up on first use, because Nest may still be creating it when the lock strategy is built.
   const find = (): Database => (found ??= read(provided(given, nest)));
   return {
     driver: {
@@ -49,7 +54,7 @@ export function databaseOf(given: unknown, nest: StrategyContext): Database {
         try {
           return find().driver.name;
         } catch {
-          // The startup reports that error, if it lasts.
+          // The data source can't be found yet, so messages use a general name. If it stays missing, the startup reports that error.
           return 'The database';
         }
       },
@@ -72,14 +77,15 @@ export function databaseOf(given: unknown, nest: StrategyContext): Database {
   };
 }
 
-/** By the tokens of `@nestjs/typeorm`. */
+/** Gets the data source with this name from Nest, by the injection token under which `@nestjs/typeorm` provides it. */
 function provided(name: string, nest: StrategyContext): unknown {
   const typeorm = name === 'default' ? (loadTypeorm().exports as Options | undefined) : undefined;
   return nest.get(typeorm?.['DataSource'] ?? `${name}DataSource`);
 }
 
 function read(dataSource: unknown): Database {
-  // Read once, because a proxy may show the driver of another tenant later, and the locks must stay in one database.
+  // Reads `driver` only once. A multi-tenant application may pass a proxy that returns the current tenant's driver each time, but all locks
+  // must stay in one database.
   const { driver } = Object(dataSource) as { readonly driver?: TypeormDriver };
   const type = driver?.options?.type;
   if (driver === undefined || typeof type !== 'string')
@@ -98,7 +104,8 @@ function sourceOf(
   return {
     get pool() {
       const ofMysql = driver.pool ?? driver.poolCluster?._nodes?.MASTER?.pool;
-      // TypeORM 0.3 prefers the package `mysql`, whose pools have no `promise`, and settings that mysql2 can't read.
+      // Uses a MySQL pool only if it comes from mysql2, whose pools have the method `promise`. TypeORM 0.3 prefers the older package
+      // `mysql`, whose pools have settings that mysql2 can't read.
       return (lastPool = driver.master ?? (ofMysql && 'promise' in ofMysql ? ofMysql : lastPool));
     },
     get options() {
@@ -111,7 +118,10 @@ function mysqlOptions(driver: TypeormDriver, primary: Options): object {
   return driver.createConnectionOptions(driver.options, primary);
 }
 
-/** As in `createPool` of TypeORM's driver, which also connects. */
+/**
+ * Builds pg's options in the same way as `createPool` of TypeORM's PostgreSQL driver. That method can't be called here, because it also
+ * connects.
+ */
 function pgOptions({ options }: TypeormDriver, primary: Options): object {
   const { url, host, port, username, password, database, ssl } = primary;
   return {

@@ -2,7 +2,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { StoreUrl } from '../../store-url.js';
 import type { DriverSource } from './driver.js';
 
-/** The option `ssl` of mysql2 for the TLS modes of MySQL's own client and of Prisma. */
+/** Maps each TLS mode that a URL for MySQL's own client or for Prisma may have to the matching option `ssl` of mysql2. */
 const MYSQL_TLS = new Map<string, object | undefined>([
   ...['disabled', 'disable', 'preferred', 'prefer'].map((mode) => [mode, undefined] as const),
   ...['required', 'require', 'accept_invalid_certs'].map(
@@ -35,7 +35,8 @@ export function sourceOfUrl(
     const isDetailed = typeof ssl === 'object' && ssl !== null;
     const user = query.get('user') || username;
     const ignored = ignoredByPg(options, { host, port: query.get('port') || port, database, user });
-    // To obey it would move the locks in a rolling deployment.
+    // Throws if pg ignores a `host`, `port` or `database` in the options. Obeying the option instead would put the locks of old and new
+    // servers into different databases during a rolling deployment.
     const place = ignored.find((name) => name !== 'user');
     if (place !== undefined) {
       throw new LockConfigurationError(
@@ -54,7 +55,7 @@ export function sourceOfUrl(
     };
   }
   const names = ['ssl-mode', 'sslmode', 'sslMode', 'sslaccept'];
-  // mysql2 takes no `true`.
+  // mysql2 rejects `ssl=true` in a URL, so that is treated as the TLS mode `verify_ca`.
   const usual = query.get('ssl') === 'true' ? 'verify_ca' : 'disabled';
   const mode = names.map((name) => query.get(name)).find(Boolean) ?? usual;
   const known = mode.toLowerCase().replace('-', '_');
@@ -66,7 +67,10 @@ export function sourceOfUrl(
   return { url: without(names), options: { ...options, ssl: joinedTls(MYSQL_TLS.get(known), ssl) } };
 }
 
-/** The option `ssl` replaces the TLS mode of a URL, except for its check of the server's name. */
+/**
+ * Combines the TLS mode of a MySQL URL with the option `ssl`. The option wins, except that the server's name is still checked if the URL's
+ * mode asks for that.
+ */
 function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
   if (!ssl || !('verifyIdentity' in Object(ofMode))) return ssl || ofMode;
   if (typeof ssl === 'object') return { ...ofMode, ...ssl };
@@ -76,7 +80,10 @@ function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
   );
 }
 
-/** The options for parts that the URL lacks, unless pg arrives at the same value without them. */
+/**
+ * Returns the names of the options, such as `port`, that fill in a part that the URL lacks. pg ignores them beside a URL. An option is left
+ * out if pg's default or its `PG…` environment variable has the same value.
+ */
 function ignoredByPg(options: object, parts: Readonly<Record<string, unknown>>): readonly string[] {
   const defaults: typeof parts = { host: 'localhost', port: '5432', database: parts['user'] };
   return Object.keys(parts).filter((name) => {
