@@ -1,28 +1,34 @@
 /**
- * Warns of held locks that another client has deleted from Redis. The core reports a grant that Redis has confirmed, and then misses
- * on the same connection before the lease is over. That rules out an expiry, a restart, a failover and a release that was sent twice.
+ * Warns of held locks that another client has deleted from Redis. `LockCore` reports a lock that Redis has confirmed, and then no longer
+ * has, on the same connection and before the lease is over. That rules out an expiry, a restart, a failover and a release that was sent
+ * twice.
  *
- * A forced release is left to rule out. It keeps the lock's counter, and sends the holder a message:
- *
- *     the counter is gone, too               the lock was deleted
- *     a later call has raised the counter    the lock was deleted, unless that message comes
+ * A forced release is left to rule out. It keeps the lock's counter of fencing tokens, and sends the holder a Pub/Sub message:
+ * - If the counter is gone too, the lock was deleted.
+ * - If a later call has raised the counter, the lock was deleted, unless that message arrives.
  */
 import type { Logger } from '@nestjs/common';
 import { printable } from '../../contracts/keys/lock-key.js';
 import type { Connection } from './connection/connection.js';
 import { Code } from './core/reply-parser.js';
 
-/** One command can delete thousands of locks. */
+/** Limits the warnings about deleted locks, because one command such as FLUSHDB can delete thousands of them. */
 const MAX_WARNINGS_PER_MINUTE = 10;
 
 export class DeletedLocks {
-  /** The messages of forced releases that would explain a missing grant. */
+  /**
+   * For each held lock that has just turned out to be missing in Redis, the Pub/Sub message that a forced release would have sent. If that
+   * message arrives, no warning is logged.
+   */
   private readonly awaited = new Set<string>();
   private warnedAt: readonly number[] = [];
 
   constructor(private readonly logger: Logger) {}
 
-  /** Warns unless the message of a forced release is on its way. */
+  /**
+   * Warns that a held lock was deleted from Redis. It first waits for pending Pub/Sub messages, and doesn't warn if one says that the lock
+   * was released by force.
+   */
   async warnUnlessForced(state: string, token: string, connection: Connection): Promise<void> {
     const message = `${Code.FORCED}-${token} ${state}`;
     this.awaited.add(message);

@@ -11,12 +11,15 @@ import {
 /** The advice for a failure of a Redis that was reached, so that address, password and TLS are known to be right. */
 export const AWAIT_REDIS_ADVICE = 'Calls work again when Redis does.';
 
-/** Replaces the general advice of an error where its cause says more. Returns all other errors as they are. */
+/**
+ * Replaces the general advice in a `LockUnavailableError` if its cause allows a more specific one. Returns all other errors as they are.
+ */
 export function explainFailure(error: unknown): unknown {
   if (!(error instanceof LockUnavailableError) || error.cause === undefined) return error;
   const { key, strategy } = error;
   const cause = error.cause as Error;
-  // No LockUnavailableError, because `whenUnavailable: 'run'` would then run beside a holder of a later release.
+  // A lock in an unknown format gives a configuration error, not a `LockUnavailableError`. A newer version of this library may be holding
+  // the lock, and `whenUnavailable: 'run'` would run the method beside that holder.
   if (/\b(LOCKFORMAT|WRONGTYPE)\b/.test(cause.message)) {
     return new LockConfigurationError(
       `The state of the lock "${key}" in Redis has an unknown format. A later release of nestjs-distributed-lock wrote it, or ` +

@@ -3,7 +3,10 @@ import { confirmLease } from '../../contracts/internal/lease-confirmation.js';
 import type { LockRoute } from './lock-route.js';
 import { RedisCall } from './redis-call.js';
 
-/** No real server can be made to break its connection between each two polls. Here, time moves by 100 ms per look at the clock. */
+/**
+ * The server is a fake, because no real one can be made to break its connection between every two polls. The fake clock advances by 100 ms
+ * each time it is read.
+ */
 it('ends a confirmation a second after the first of many lost connections', async () => {
   let now = 0;
   const askedAt: number[] = [];

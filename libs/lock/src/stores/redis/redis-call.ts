@@ -15,18 +15,19 @@ import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
 /**
- * How long a non-waiting call gives Redis to reply (milliseconds). That includes a second try on a new connection.
- * It is also how long a confirmation waits for a new connection, counted from the loss of the old one.
+ * How long a call with `waitTime: 0` waits for Redis' reply, including a second try on a new connection.
+ * It is also how long a check that a lock is still held waits for a new connection, counted from the loss of the old one.
  */
 const REPLY_TIMEOUT_MS = 1_000;
 
 /**
- * How often a call whose wait is over looks for a late reply. It ignores shorter blocks of the event loop.
- * It is also how often a confirmation looks for its new connection.
+ * The interval at which a call checks for a late reply from Redis after its `waitTime` is over. A block of the event loop that is shorter
+ * than this earns the call no extra time.
+ * It is also the interval at which a check that a lock is still held looks for a new connection.
  */
 const REPLY_POLL_MS = 10;
 
-/** Gets an error if Redis did not do it. */
+/** The callback for the result of a release or an extension. It gets an error if Redis did not confirm the operation. */
 type Outcome = (failure: Error | undefined) => void;
 
 /** One call of `redisLock()`. The object first waits for the lock, and then serves as the call's lease. */
@@ -38,7 +39,7 @@ export class RedisCall implements Caller, StrategyLease {
   readonly releasesInBackground = true;
   token = 0;
   private readonly startedAt: number;
-  /** Milliseconds of its `waitTime` that passed before its command could leave. */
+  /** How many milliseconds of the call's `waitTime` passed before its command could be sent to Redis, because the event loop was busy. */
   private unsentFor = 0;
   private alarm: Alarm | undefined;
   private controller: AbortController | undefined;
@@ -65,7 +66,8 @@ export class RedisCall implements Caller, StrategyLease {
     this.limit = limit;
     const { clock } = route;
     this.startedAt = clock.now();
-    // The command leaves when this turn of the event loop ends, perhaps after long work.
+    // The command is sent to Redis only after the current synchronous work, which may take long. So the reply timeout of a call with
+    // `waitTime: 0` starts then, and a waiting call records the time that it has lost.
     if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + REPLY_TIMEOUT_MS));
     else if (waitTime !== Infinity) {
       this.waitUntil(this.startedAt + waitTime);
@@ -78,7 +80,7 @@ export class RedisCall implements Caller, StrategyLease {
     calls.add(this);
   }
 
-  // While it waits.
+  // The members for the time in which the call waits for the lock.
 
   get isWaiting(): boolean {
     return this.token === 0;
@@ -116,9 +118,11 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * A blocked event loop can use up the wait before a healthy Redis could reply. "Unavailable" would then let
-   * `whenUnavailable: 'run'` run beside a holder. So a call without a reply waits longer by the blocked time, once.
-   * For the same reason, a remainder of a wait has {@link MIN_RESPONSE_TIME_MS} for its reply.
+   * Sets the timer that ends the call's wait at `time`.
+   *
+   * A blocked event loop can use up the `waitTime` before a healthy Redis could reply. If the call then failed as unavailable,
+   * `whenUnavailable: 'run'` would run its method beside a holder. So a call without a reply gets the blocked time added, once. For the
+   * same reason, a call that has spent most of its `waitTime` elsewhere, as on earlier keys, gets at least {@link MIN_RESPONSE_TIME_MS}.
    *
    * @param replyBy - the end of that extra time
    */
@@ -134,22 +138,26 @@ export class RedisCall implements Caller, StrategyLease {
       if (now + REPLY_POLL_MS > endsAt || route.isBusyFor(this)) this.refused(route.giveUp(this));
       else this.waitUntil(now + REPLY_POLL_MS, endsAt);
     };
-    // After a pause of the process, Node runs timers before it reads replies that have arrived.
+    // `setImmediate` lets Node read a reply that has already arrived. After the process was paused, timers run before sockets are read.
     this.alarm = route.clock.at(time, () => setImmediate(timeOut));
   }
 
-  // While it holds the lock.
+  // The members for the time in which the call holds the lock.
 
   get key(): string {
     return this.request.key;
   }
 
-  /** Without the claim of its tick, or its own key, a job would run twice. A wrapper of the strategy may prefix the keys. */
+  /**
+   * Whether this process must restore the lock's `holdAtLeast` if Redis loses data, even when it has very many locks. That is so for a
+   * scheduled job's own key, and for the key that marks one scheduled run as taken (`@tick:`), because the job would otherwise run twice.
+   * `@tick:` is searched anywhere in the key, because a wrapper of the strategy may add a prefix.
+   */
   get isAlwaysRestored(): boolean {
     return this.request.isFixedJobKey === true || this.key.includes('@tick:');
   }
 
-  /** Made on first use, because most locks are short. */
+  /** The signal that aborts when the lock is lost. It is created on first use, because most locks are held briefly and never need it. */
   get signal(): AbortSignal {
     this.controller ??= new AbortController();
     this.expire();
@@ -165,7 +173,7 @@ export class RedisCall implements Caller, StrategyLease {
     return this.route.remaining(this);
   }
 
-  /** One after the other, so that each reply belongs to its request. */
+  /** Extends the lease. Extensions of one call run one after another, so that each reply from Redis belongs to the right request. */
   extend(duration: number): Promise<void> {
     const send = isConfirmation(this.signal, duration)
       ? () => this.confirm()
@@ -186,12 +194,13 @@ export class RedisCall implements Caller, StrategyLease {
     return this.release();
   }
 
-  /** From now on another call may hold the lock. */
+  /** Called when this call has lost its lock, so that another call may hold it from now on. Aborts the lease's signal. */
   lost(reason: string): void {
     const loss = new LockLostError(reason, this.context);
     this.loss = loss;
     this.calls.delete(this);
-    // Listeners of the application may call this lock again, and the core must have returned before.
+    // Aborts in a microtask. The application's abort listeners may use this lock again, and the lock's state machine, which is calling this
+    // method, must have returned by then.
     queueMicrotask(() => this.controller?.abort(loss));
   }
 
@@ -203,7 +212,7 @@ export class RedisCall implements Caller, StrategyLease {
     this.onExtended?.(failure);
   }
 
-  /** Notices that the lease is over, though its timer is late because the event loop was blocked. */
+  /** Marks the lock as lost if its lease is over, without waiting for the expiry timer, which fires late if the event loop was blocked. */
   private expire(): void {
     if (this.loss === undefined && this.releasing === undefined && this.remaining === 0) this.route.tick();
     if (this.loss !== undefined) this.controller?.abort(this.loss);
@@ -221,17 +230,22 @@ export class RedisCall implements Caller, StrategyLease {
 
   private stopWaiting(): void {
     this.alarm?.stop();
-    // Otherwise V8 keeps ended calls for a while, and garbage takes up to a third of a free lock's CPU time.
+    // Clears these references, because V8 would otherwise keep ended calls alive for a while. Garbage collection then takes up to a third
+    // of the CPU time of an uncontended lock.
     this.alarm = this.resolve = this.reject = undefined;
     if (this.onAborted !== undefined) this.request.signal?.removeEventListener('abort', this.onAborted);
   }
 
-  /** Like a non-waiting call, a confirmation outlasts one lost connection, and fails if no new one can be made. */
+  /**
+   * Asks Redis whether this call still holds the lock, by a renewal. If the connection has just broken, it waits for a new one and asks
+   * once more. It fails if no new connection can be made.
+   */
   private async confirm(): Promise<void> {
     try {
       await this.extendNow(0);
     } catch (error) {
-      // Read once, because connections that open and break between two polls would move it for ever.
+      // Reads the deadline for a new connection only once. Each broken connection moves that deadline, so connections that keep opening and
+      // breaking would make the loop below endless.
       const deadline = this.connectionDeadline;
       if (!this.expectsConnection(deadline)) throw error;
       do await sleep(REPLY_POLL_MS);
@@ -240,7 +254,10 @@ export class RedisCall implements Caller, StrategyLease {
     }
   }
 
-  /** Counts from the loss, so that the waits of many steps don't add up. It is in the past unless a connection is being replaced. */
+  /**
+   * The time until which `confirm()` waits for a new Redis connection. It counts from the loss of the old connection, so that many checks
+   * in a row don't each wait the full time. It is in the past unless a connection is being replaced.
+   */
   private get connectionDeadline(): number {
     return (this.route.server?.reconnectingSince ?? -Infinity) + REPLY_TIMEOUT_MS;
   }
@@ -261,7 +278,7 @@ export class RedisCall implements Caller, StrategyLease {
       this.onExtended = resolve;
       this.route.extend(this, duration);
     });
-    // It may have been lost meanwhile.
+    // Checks again, because the lock may have been lost while the extension waited for Redis' reply.
     this.throwIfLost();
     if (failure !== undefined) {
       throw this.unavailable(

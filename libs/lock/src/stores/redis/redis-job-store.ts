@@ -1,13 +1,11 @@
 /**
- * The records of jobs in Redis, over the connections of the locks.
+ * The records of jobs in Redis, over the connections of the locks. `PREFIX{@tick:jobs}:record:ID` is a string with the text of one record.
+ * `PREFIX{@tick:jobs}:records` is the index: a sorted set of all ids, so that listing needs no SCAN.
  *
- *     PREFIX{@tick:jobs}:record:ID   a string: the text of one record
- *     PREFIX{@tick:jobs}:records     a sorted set of all ids, so that listing needs no SCAN
- *
- * - No lock has these keys, whose own end in `}` or `}:queue`. They begin like the claims of ticks, so an ACL that names each
- *   resource allows them already.
- * - They share one slot, so one script changes a record and the index together.
- * - Each expires, the index with its last record. If Redis evicts one of the two, the next write restores both.
+ * - These keys can't collide with those of a lock, which end in `}` or `}:queue`. They begin like the keys that mark a job's scheduled run
+ *   as taken (`@tick:`), so an ACL that lists the allowed key prefixes covers them already.
+ * - They share one Cluster slot, so one script changes a record and the index together.
+ * - All of them expire, the index together with its last record. If Redis evicts a record or the index, the next write restores both.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
@@ -18,14 +16,17 @@ import { explainFailure } from './explain-failure.js';
 import { isRedirection, unreachable } from './lock-route.js';
 import type { ScriptName, Server } from './lock-route.types.js';
 
-/** For how long a script is sent again while Redis is being connected to, or its slot moves. */
+/** For how long a Lua script is retried while Redis is still being connected to, or while the Cluster slot of the job records is moving. */
 const MAX_SEARCH_MS = 1_000;
 const SEARCH_PAUSE_MS = 50;
 
-/** Maximum number of reads on their way. The commands of locks wait behind them. */
+/**
+ * The maximum number of job records that are read at once. It is limited, because lock commands share the connection, and wait behind these
+ * reads.
+ */
 const MAX_READS = 50;
 
-/** The digits of Redis' clock at the start of a reply. */
+/** The number of digits of the timestamp with which the reply to `readJob` begins: Redis' time in milliseconds. */
 const CLOCK_LENGTH = 13;
 
 export class RedisJobStore implements JobStore {
@@ -47,7 +48,10 @@ export class RedisJobStore implements JobStore {
     return { text, now: Number(reply.slice(0, CLOCK_LENGTH)) };
   }
 
-  /** Reads each record by a script of its own, because some servers refuse keys that a script has not declared. */
+  /**
+   * Returns all job records. Each is read by a separate run of a script, because some Redis servers don't let a script access keys that
+   * weren't passed in KEYS.
+   */
   async list(): Promise<readonly StoredText[]> {
     const ids = (await this.run('listJobs', [this.index])).split(',').filter((id) => id !== '');
     const texts: StoredText[] = [];
@@ -72,7 +76,10 @@ export class RedisJobStore implements JobStore {
     return `${this.base}record:${id}`;
   }
 
-  /** Each script can run twice. A silent connection ends by itself, so this needs no timer. */
+  /**
+   * Runs a Lua script for job records, and retries after a lost connection or a Cluster redirection. That is safe, because each of these
+   * scripts may run twice. No timeout is needed here, because a connection closes itself when Redis doesn't reply.
+   */
   private async run(
     script: ScriptName,
     keys: readonly string[],
@@ -81,7 +88,7 @@ export class RedisJobStore implements JobStore {
     const { router } = this;
     await router.start();
     let endsAt: number | undefined;
-    /** The server to which the slot is moving. */
+    /** The Cluster node that an ASK redirection has named, while the slot of the job records is migrating to it. */
     let redirectedTo: Server | undefined;
     for (;;) {
       const server = redirectedTo ?? router.serverOf(this.index);

@@ -9,10 +9,10 @@ import type { LocalClock } from './local-clock.js';
 import { isRedirection, unreachable } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
-/** How long processes have to answer (milliseconds). */
+/** How many milliseconds the other processes have to answer a question over Pub/Sub, such as which locks they hold. */
 const ANSWER_TIMEOUT = 500;
 
-/** How long the process of a batch has to release one of its calls (milliseconds). */
+/** How many milliseconds another process has to answer the request to release the lock of one of its calls by force. */
 export const RELEASE_TIMEOUT = 2_000;
 
 const RELEASE_QUESTION = /^release (\d+) (.*)$/s;
@@ -66,7 +66,10 @@ export class RedisPeers implements LockPeers {
     this.listenAgain();
   }
 
-  /** Asks a process to take a lock from its call with this token. Resolves to whether that held it, or to undefined without an answer. */
+  /**
+   * Asks a process to take a lock away from its call with this fencing token. Resolves to whether that call held the lock, or to undefined
+   * if the process doesn't answer.
+   */
   async askToRelease(process: string, key: string, token: number): Promise<boolean | undefined> {
     if (process === this.process) return this.releaseOwn(key, token);
     const name = describeInstance(process);
@@ -121,7 +124,8 @@ export class RedisPeers implements LockPeers {
           inquiry.expected = listeners - (this.answer === undefined ? 0 : 1);
           if (inquiry.isComplete()) return end();
           if (!this.inquiries.has(number)) return;
-          // This process may have been paused, so it first reads what has arrived.
+          // `setImmediate` lets Node read answers that have already arrived before the wait ends. After this process was paused, timers run
+          // before sockets are read.
           timeout = this.clock.at(this.clock.now() + timeoutMs, () => setImmediate(end));
         },
       );
@@ -130,7 +134,8 @@ export class RedisPeers implements LockPeers {
   }
 
   /**
-   * Subscribes on the server that has the channels now. Called when a connection opens, and when slots may have moved.
+   * Subscribes to the channels for questions and answers, on the Redis server that serves them now. Called when a connection opens, and
+   * when Cluster slots may have moved.
    */
   listen(): void {
     const connection = this.current;
@@ -141,13 +146,13 @@ export class RedisPeers implements LockPeers {
     if (this.hasAsked) this.subscribe(connection, this.answers + this.process);
   }
 
-  /** The server may have ended the subscriptions. */
+  /** Subscribes again even if the connection is the same, because the Redis server may have ended the subscriptions. */
   listenAgain(): void {
     this.connection = undefined;
     this.listen();
   }
 
-  /** Whether it was a message for these channels. */
+  /** Handles a Pub/Sub message if it is a question or an answer from another process. Returns false for a message of any other channel. */
   received(channel: string, message: string): boolean {
     const isQuestion = channel.startsWith(this.questions);
     if (!isQuestion && !channel.startsWith(this.answers)) return false;
@@ -173,7 +178,8 @@ export class RedisPeers implements LockPeers {
       const message = `${this.process} ${number} ${answer}`;
       this.current?.publish(this.answers + asker, message, () => undefined);
     } catch (error) {
-      // Another version may ask what this one can't answer. That must not end the process.
+      // A process with another version of the library may ask a question that this version can't answer. The error is only logged, so that
+      // it doesn't crash this process.
       this.logger.debug(`A question of ${describeInstance(asker)} can't be answered: ${String(error)}`);
     }
   }
@@ -187,9 +193,10 @@ export class RedisPeers implements LockPeers {
 
   private subscribe(connection: Connection, channel: string, done?: () => void): void {
     connection.subscribe(channel, false, (reply) => {
-      // An ACL may forbid the channel. Locks work all the same.
+      // Only a Cluster redirection is handled. Other errors are ignored, such as an ACL that forbids the channel, because locks work
+      // without these channels.
       if (reply instanceof Error && isRedirection(reply)) {
-        // The router searches for the channels' server, and calls `listen`.
+        // Reads the Cluster's slots again. That ends in a call of `listen()`, which subscribes on the channel's new node.
         if (connection === this.connection) this.connection = undefined;
         this.router.refresh();
       }

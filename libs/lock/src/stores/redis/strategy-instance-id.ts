@@ -5,17 +5,23 @@ import { hostname } from 'node:os';
 const HOST_LENGTH = 12;
 const PID_LENGTH = 8;
 
-/** Every instance id has this many characters: the scripts cut it out of strings by its place. */
+/**
+ * The length of the id by which Redis knows one instance of `redisLock()`. It is fixed, because the Lua scripts cut the id out of longer
+ * strings by position.
+ */
 export const INSTANCE_ID_LENGTH = 32;
 
-/** A new id: 12 random characters (72 bits), then the process id and the end of the host's name, for people. */
+/**
+ * Creates the id of one instance of `redisLock()`: 12 random characters (72 bits), then the process id and the end of the host name, so
+ * that messages can name the process.
+ */
 export function newInstanceId(host = hostname(), pid = process.pid): string {
   const random = randomBytes(9).toString('base64url');
   const shortHost = host.replace(/[^A-Za-z0-9-]/g, '-').slice(-HOST_LENGTH);
   return random + String(pid).padStart(PID_LENGTH, '0') + shortHost.padStart(HOST_LENGTH, '_');
 }
 
-/** An instance in words, for `inspect` and errors. */
+/** Turns the id of an instance of `redisLock()` into words for `inspect` and errors: `process 4711 on web-1 (kq2VbA7xTzLm)`. */
 export function describeInstance(id: string): string {
   const pid = Number(id.slice(12, 12 + PID_LENGTH));
   const host = id.slice(12 + PID_LENGTH).replace(/^_+/, '');

@@ -8,33 +8,43 @@ import type { ScriptName, ServerConnection } from '../lock-route.types.js';
 import { InboxWatch } from './inbox-watch.js';
 import type { ServerMetadata } from './server-info.js';
 
-/** How long a server that owes replies may be silent (milliseconds). A half-open connection emits no error. */
+/**
+ * If Redis sends nothing for this many milliseconds while a reply is pending, the connection is closed. A half-open TCP connection would
+ * emit no error by itself.
+ */
 const MAX_SILENCE = 2_000;
 
-/** After this silence beyond a round trip, another connection is tried (milliseconds). A non-waiting call has one second for both. */
+/**
+ * If a reply takes this many milliseconds longer than a usual round trip, a second connection is tried. It is short, because a call with
+ * `waitTime: 0` has only one second for both tries.
+ */
 const SUSPECT_SILENCE = 250;
 
-/** How long replicas may take to confirm a grant (milliseconds). */
+/** The timeout of Redis' `WAIT` command: how many milliseconds the replicas have to confirm a new or renewed lock. */
 const REPLICATION_TIMEOUT = 500;
 
 /**
- * Maximum number of commands per packet. With small packets, Redis runs the first commands while later ones are made.
+ * The maximum number of commands that are buffered into one write to the socket. With small writes, Redis already runs the first commands
+ * while later ones are being created.
  */
 const MAX_PACKET = 32;
 
-/** Ends a connection whose server has not replied in time. */
+/** The error with which a connection is closed when Redis has not replied in time. */
 export class SilenceError extends Error {}
 
 /** Callbacks of a {@link Connection}. */
 export interface ConnectionOwner {
   ended(reason: Error): void;
-  /** The connection {@link Connection.isSuspect is suspect}. Called once per silence, or per check of a silent inbox. */
+  /**
+   * Called when a reply from Redis is overdue, so the connection may be dead: see {@link Connection.isSuspect}. It is called once until
+   * Redis replies again, and once for each failed check of the Pub/Sub socket.
+   */
   suspected(): void;
 }
 
 /**
- * One connection to one server, from handshake to disconnect. Messages travel on the same socket under RESP3, and on a
- * second one under RESP2. When either breaks, both end.
+ * One connection to one Redis server, from handshake to disconnect. Under the protocol RESP3, Pub/Sub messages share the socket of the
+ * commands. Under RESP2, they need a second socket, and when either socket breaks, both are closed.
  */
 export class Connection implements ServerConnection {
   readonly clock = new RedisClock();
@@ -46,12 +56,12 @@ export class Connection implements ServerConnection {
   private pendingReplies = 0;
   private heardAt = 0;
   private silence: NodeJS.Timeout | undefined;
-  /** Commands of this turn of the event loop. */
+  /** The number of commands that were written to the corked socket during the current synchronous work. */
   private corked = 0;
   private isCounting = false;
-  /** Those that wait for the next count of replicas. */
+  /** The callbacks that wait for the result of the next `WAIT` command, which counts the replicas that have this connection's writes. */
   private readonly uncounted: ((replicas: number | Error) => void)[] = [];
-  /** Subscriptions without a reply. */
+  /** The subscribe commands that Redis has not replied to yet. */
   private readonly subscribing = new Set<Command>();
   /** Scripts whose text was sent on this connection. From then on their hash is enough. */
   private readonly known = new Set<ScriptName>();
@@ -62,18 +72,19 @@ export class Connection implements ServerConnection {
     private readonly inbox: Redis,
     private readonly localClock: LocalClock,
     private readonly owner: ConnectionOwner,
-    /** Milliseconds that a reply took at the handshake. */
+    /** The milliseconds that a reply took at the handshake. It is the baseline for deciding that a later reply is overdue. */
     private readonly roundTrip: number,
   ) {
     for (const socket of this.sockets) {
       socket.once('close', () => this.end(new Error('the connection to Redis was closed')));
-      // ioredis 5 emits this when a Cluster ends a subscription, because it expects no such message.
+      // Any socket error ends the connection. ioredis 5 also emits an error when a Cluster node ends a subscription, because it doesn't
+      // expect that message.
       socket.once('error', (error) => this.end(error));
     }
     inbox.on('moved', () => this.rejectSubscriptions());
   }
 
-  /** Whether a reply is overdue. Either the server is slow, or a proxy has dropped a socket without a word. */
+  /** Whether a reply from Redis is overdue. Either the server is slow, or a proxy has silently dropped a socket. */
   get isSuspect(): boolean {
     return this.isOverdue || this.inboxWatch?.isSilent === true;
   }
@@ -105,7 +116,8 @@ export class Connection implements ServerConnection {
     const { sha, source, keys: count } = SCRIPTS[script];
     const [command, text] = this.known.has(script) ? ['evalsha', sha] : ['eval', source];
     this.known.add(script);
-    // Sends only the keys that this script needs, so that it can run when the lock's other key has already moved.
+    // Passes only the keys that this script declares. While a Cluster slot migrates, the script can then run even if the lock's other key
+    // has already moved.
     this.send(this.commands, command, [text, String(count), ...keys.slice(0, count), ...args], onReply);
     this.inboxWatch?.checkIfDue();
   }
@@ -114,7 +126,10 @@ export class Connection implements ServerConnection {
     return new Promise((resolve) => this.send<string | null>(this.commands, 'get', [key], resolve));
   }
 
-  /** Subscribes to the inbox that serves all locks. Its silence only makes the connection suspect, so a false alarm fails no call. */
+  /**
+   * Subscribes to the Pub/Sub channel on which this process is told that it got a lock. If that channel has its own socket, the socket is
+   * checked now and then. A failed check only starts a replacement connection, so a false alarm fails no call.
+   */
   openInbox(channel: string): Promise<unknown> {
     const subscribe = (): Promise<unknown> =>
       this.inbox[this.isSharded ? 'ssubscribe' : 'subscribe'](channel);
@@ -130,18 +145,22 @@ export class Connection implements ServerConnection {
     this.known.delete(script);
   }
 
-  /** One `WAIT` at a time, which covers all writes before it. While replicas are down, each holds up later commands. */
+  /**
+   * Reports how many replicas have received this connection's writes. Callers share one `WAIT` command at a time, which covers all writes
+   * before it. While replicas are down, each `WAIT` delays all later commands.
+   */
   countReplicas(wanted: number, onReply: (replicas: number | Error) => void): void {
     this.uncounted.push(onReply);
     if (this.isCounting) return;
     this.isCounting = true;
-    // At the end of the turn, because commands behind it wait for the replicas.
+    // Sends `WAIT` after the other commands of the current synchronous work, because any command behind it has to wait for the replicas
+    // too.
     this.localClock.afterTurn(() => this.countNow(wanted));
   }
 
   subscribe(channel: string, isAsking: boolean, onReply: (reply: unknown) => void): void {
-    // Not by `send()`, which would end the connection: under RESP2, ioredis refuses ASKING on a socket with subscriptions.
-    // Redis then redirects this subscription until the slot has moved.
+    // Sends ASKING directly, and ignores its error. Under RESP2, ioredis rejects ASKING on a socket that has subscriptions, and `send()`
+    // would close the connection for that. Redis then keeps redirecting this subscription until the Cluster slot has moved.
     if (isAsking) (this.inbox.sendCommand(new Command('asking')) as Promise<unknown>).catch(() => undefined);
     const name = this.metadata.sharded ? 'ssubscribe' : 'subscribe';
     const command = this.send(this.inbox, name, [channel], (reply) => {
@@ -155,18 +174,22 @@ export class Connection implements ServerConnection {
     this.send(this.inbox, this.metadata.sharded ? 'sunsubscribe' : 'unsubscribe', [channel], () => undefined);
   }
 
-  /** Tells how many connections of this server listened to the channel. */
+  /** Publishes a message, and reports how many connections of this server were subscribed to the channel. */
   publish(channel: string, message: string, onReply: (listeners: number | Error) => void): void {
     this.send(this.commands, this.metadata.sharded ? 'spublish' : 'publish', [channel, message], onReply);
   }
 
-  /** Resolves when the messages that Redis has sent before its last reply have come. On a second socket they can be later. */
+  /**
+   * Resolves when all Pub/Sub messages that Redis sent before its last reply have arrived. If messages have their own socket, they can
+   * arrive after that reply.
+   */
   async earlierMessages(): Promise<void> {
-    // The refusal of an ACL comes behind the messages, too.
+    // The reply to PING arrives after all earlier Pub/Sub messages. If an ACL forbids PING, the error arrives after them too, so it serves
+    // as well.
     if (this.inbox !== this.commands) await this.inbox.ping().catch(() => undefined);
   }
 
-  /** Doesn't count as a command without a reply, so it never ends a connection that no lock waits on. */
+  /** Sends `INFO`. The command bypasses the reply timeout, so a slow `INFO` never closes a connection on which no lock is waiting. */
   info(): Promise<string> {
     return this.commands.info();
   }
@@ -180,7 +203,10 @@ export class Connection implements ServerConnection {
     this.sockets.forEach(disconnect);
   }
 
-  /** ioredis 5 only emits an event when a slot has moved, and the subscription gets no reply. */
+  /**
+   * Rejects the pending subscribe commands with a MOVED error. When a channel's Cluster slot has moved, ioredis 5 only emits the event
+   * `moved`, and would leave those commands unanswered.
+   */
   private rejectSubscriptions(): void {
     const error = new Error('MOVED: the slot of the channel has moved');
     error.name = 'ReplyError';
@@ -191,10 +217,12 @@ export class Connection implements ServerConnection {
     this.expectReply();
     this.cork();
     const command = new Command(name, [], { replyEncoding: 'utf8' });
-    // The constructor would flatten and convert these strings, which takes 5 % of a free lock's CPU time.
+    // Sets the arguments directly. The constructor of `Command` would flatten and convert them, which takes 5 % of the CPU time of an
+    // uncontended lock.
     command.args = args;
     const sent = socket.sendCommand(command) as Promise<unknown>;
-    // With tracing on, ioredis returns another promise, which settles later: messages could overtake replies.
+    // The reply is read from `command.promise`. With tracing on, ioredis returns a second promise that settles later, so Pub/Sub messages
+    // could overtake replies. That second promise only gets a handler for its rejection.
     if (sent !== command.promise) sent.catch(() => undefined);
     (command.promise as Promise<T>).then(
       (reply) => {
@@ -220,7 +248,10 @@ export class Connection implements ServerConnection {
     });
   }
 
-  /** Commands of one turn of the event loop share packets. Redis runs the first ones while later ones are made. */
+  /**
+   * Buffers the commands of the current synchronous work, so that they share TCP packets. The buffer is flushed every `MAX_PACKET`
+   * commands, so that Redis runs the first ones while later ones are being created.
+   */
   private cork(): void {
     const { stream } = this.commands;
     if (this.corked % MAX_PACKET === 0) {
@@ -232,7 +263,8 @@ export class Connection implements ServerConnection {
   }
 
   private uncork(stream: Redis['stream']): void {
-    // The turn may have blocked the event loop for long. Redis owes no reply before the commands have left.
+    // If only the buffered commands await a reply, their timeout starts now, when they are really sent. The work that created them may have
+    // blocked the event loop for long.
     if (this.pendingReplies <= this.corked) this.heardAt = this.localClock.now();
     this.corked = 0;
     stream.uncork();
@@ -258,10 +290,11 @@ export class Connection implements ServerConnection {
     const silence = this.localClock.now() - this.heardAt;
     const usual = this.roundTrip + (this.isCounting ? REPLICATION_TIMEOUT : 0);
     const limit = this.isOverdue ? MAX_SILENCE : Math.min(usual + SUSPECT_SILENCE, MAX_SILENCE);
-    // Soon also while it is suspect, because a reply and a new silence may follow.
+    // The reply isn't overdue yet, so this checks again later. The interval stays short even after one overdue reply, because Redis may
+    // reply and then fall silent again.
     if (silence < limit)
       this.silence = setTimeout(() => this.checkSilence(), Math.min(limit - silence, SUSPECT_SILENCE));
-    // This process may have been paused, so it first reads what has arrived.
+    // Before it acts on the timeout, `setImmediate` lets Node read replies that have already arrived. This process may have been paused.
     else if (!hasRead) setImmediate(() => this.checkSilence(true));
     else if (silence >= MAX_SILENCE)
       this.end(new SilenceError(`Redis was silent for ${Math.round(silence)} ms`));
@@ -275,14 +308,15 @@ export class Connection implements ServerConnection {
 
 /** Ends a connection without waiting for the other side, which may be paused. */
 export function disconnect(socket: Redis): void {
-  // Also one that has ended already: behind Sentinel its watch for failovers has connections of its own.
+  // Calls `disconnect()` even on a client that has already ended, because with Sentinel, ioredis keeps further connections open to detect
+  // failovers.
   socket.disconnect();
   socket.stream?.destroy();
 }
 
 /**
- * Whether an error ends the connection: a broken socket, or a server that can't run scripts, such as a replica. Redis 6 puts
- * the error of a command behind that of its script: `ERR Error running script … -READONLY …`.
+ * Whether an error must close the connection: the socket is broken, or the server can't run scripts, as a replica can't. The pattern also
+ * matches in the middle of the message, because Redis 6 reports `ERR Error running script … -READONLY …`.
  */
 function isFatal(error: Error): boolean {
   return !isErrorReply(error) || /(^| -)(READONLY|LOADING|MASTERDOWN|NOAUTH)/.test(error.message);

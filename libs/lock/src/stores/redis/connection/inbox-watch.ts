@@ -1,20 +1,25 @@
 import type { LocalClock } from '../local-clock.js';
 
-/** The least time between two checks. */
+/** The least time between two checks that the Pub/Sub socket still responds. */
 const CHECK_PAUSE_MS = 5_000;
 
 const MAX_SILENCE_MS = 2_000;
 
 /**
- * Notices that the socket for messages has fallen silent, where that is a second socket (RESP2). No command waits for a reply
- * there, so every hand-off would get lost unnoticed. It checks only while locks are used, and never on a Cluster. Until the socket is
- * replaced, waiters can fail with `LockBusyError` for some seconds.
+ * Notices that the socket for Pub/Sub messages is dead, if that is a separate socket, as under the protocol RESP2. No command waits for a
+ * reply on that socket, so the messages that give a lock to a waiter would get lost unnoticed.
+ *
+ * It checks only while locks are used, and never on a Cluster. Until the socket is replaced, waiters can fail with `LockBusyError` for some
+ * seconds.
  */
 export class InboxWatch {
   isSilent = false;
   private checkedAt: number;
 
-  /** @param subscribe - subscribes to the inbox once more, which changes nothing. An ACL may forbid PING. */
+  /**
+   * @param subscribe - repeats the process's Pub/Sub subscription, which changes nothing but gets a reply. It is used in place of PING,
+   *   which an ACL may forbid.
+   */
   constructor(
     private readonly subscribe: () => Promise<unknown>,
     private readonly clock: LocalClock,
@@ -28,7 +33,7 @@ export class InboxWatch {
     if (now < this.checkedAt + CHECK_PAUSE_MS) return;
     this.checkedAt = now;
     let hasReplied = false;
-    // A socket that closes rejects the command.
+    // A rejection counts as a reply too. If the socket has closed, the connection notices that by itself.
     const onReply = (): void => {
       hasReplied = true;
       this.isSilent = false;
@@ -39,7 +44,7 @@ export class InboxWatch {
       this.isSilent = true;
       this.onSilence();
     };
-    // This process may have been paused, so it first reads what has arrived.
+    // `setImmediate` lets Node read a reply that has already arrived. After this process was paused, timers run before sockets are read.
     setTimeout(() => setImmediate(judge), MAX_SILENCE_MS).unref();
   }
 }

@@ -12,10 +12,10 @@ import {
 } from '../../redis-server/rejected-commands.js';
 
 /**
- * What the scripts send, besides their messages.
+ * The Redis commands that the Lua scripts need, apart from publishing. The first connection to a server tests that each is allowed.
  *
- * The trial leaves out commands that locks work without. Without INFO, the library warns only with `afterRestart: 'always'`. Without
- * GETRANGE, SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
+ * Commands that locks work without are not tested. Without INFO, the library warns only with `afterRestart: 'always'`. Without GETRANGE,
+ * SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
  */
 const COMMANDS: readonly ScriptCommand[] = [
   'TIME',
@@ -29,30 +29,39 @@ const COMMANDS: readonly ScriptCommand[] = [
   'ZSCORE',
 ];
 
-/** Only a command that is sent again needs it, so locks work without it until a connection breaks. */
+/**
+ * If Redis forbids this command, the startup only warns. The scripts need it only for a request that is sent a second time, so locks work
+ * without it until a connection breaks.
+ */
 const RARELY_NEEDED = 'ZSCORE';
 
 export interface PreflightSettings {
-  /** Keys that no lock uses: on a Cluster one of this node, else keys from all over the range of slots. */
+  /**
+   * The made-up keys on which the commands are tested. On a Cluster, it is one key of this node. Otherwise the keys are spread over the
+   * hash slots, because a proxy may have several shards behind it.
+   */
   readonly keys: readonly string[];
-  /** The inbox of this process, where one serves all locks. */
+  /** The Pub/Sub channel on which this process is told that it got a lock. Undefined on a Cluster, where each lock has its own channel. */
   readonly inbox: string | undefined;
   readonly replicas: number;
 }
 
 export interface PreflightResult {
-  /** Whether hand-offs use sharded channels. */
+  /** Whether the messages that give a lock to a waiter use sharded Pub/Sub (SPUBLISH) instead of ordinary Pub/Sub. */
   readonly sharded: boolean;
-  /** What no lock works without, so the startup fails: an essential command or channel, or WAIT with `replicas`. */
+  /**
+   * What Redis forbids although no lock works without it: an essential command or channel, or WAIT with the option `replicas`. Any item
+   * here fails the startup.
+   */
   readonly missing: readonly string[];
   /**
-   * What may be missing, so the startup only warns. An ACL that names each resource refuses the keys of the trial, and on a Cluster its
-   * channel, but those of no lock.
+   * What Redis forbids although locks may still work, so the startup only warns. For example, an ACL that allows exactly the application's
+   * lock keys rejects the made-up test keys, and on a Cluster the test channel.
    */
   readonly doubts: readonly string[];
 }
 
-/** The two sockets of a connection, which are one under RESP3. */
+/** The sockets of a connection for commands and for Pub/Sub messages. Under the protocol RESP3, both are the same socket. */
 export interface Sockets {
   readonly commands: Redis;
   readonly inbox: Redis;
@@ -76,7 +85,8 @@ export async function runPreflight(
   if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
   const isKeyRefused = refusedIn(replies, 'key').length > 0;
   if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
-  // A node that redirects the key would redirect its channel, too.
+  // If the test script failed, as when a Cluster node redirected its key, Pub/Sub is tested without the keys. The node would redirect the
+  // key's channel too.
   const keys = replies.get('EVAL') === 0 ? settings.keys : [];
   const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
   if (channel === undefined) return { sharded, missing, doubts };
@@ -88,10 +98,10 @@ export async function runPreflight(
       `the channels ${channel.replace(/(\{[^{]*|[^:]*)$/, '*')}`,
     );
   }
-  // Behind one endpoint with several shards, a script reaches the sharded channels of its own shard only.
-  // So the lock falls back to ordinary Pub/Sub, and warns if that loses messages too.
-  // Locks are still exclusive then, but a waiter can take up to one `ttl` to get a released lock. The shards of Redis Enterprise need no
-  // setup.
+  // If the test message was lost, this tries ordinary Pub/Sub in place of sharded Pub/Sub. Behind one endpoint with several shards, a
+  // script reaches only the sharded channels of its own shard. The shards of Redis Enterprise need no setup.
+  // If ordinary Pub/Sub loses the message too, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl` to
+  // get a released lock.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
   const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
   const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;
@@ -102,7 +112,7 @@ export async function runPreflight(
 interface HandOff {
   readonly refused: readonly string[];
   readonly isChannelRefused: boolean;
-  /** Whether a message that was allowed found no listener. */
+  /** Whether Redis allowed the test message, but didn't deliver it to the subscriber. */
   readonly isLost: boolean;
 }
 

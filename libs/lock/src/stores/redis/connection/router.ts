@@ -9,16 +9,16 @@ import { Connector, type ConnectorUser, type SharedSettings } from './connector.
 
 /** Callbacks of a {@link Router}. */
 export interface RouterUser extends Omit<ConnectorUser, 'failed' | 'suspected'> {
-  /** Locks may have moved to other servers. */
+  /** Called when the Cluster's slots were read again, so locks may have moved to other servers. */
   rerouted(): void;
 }
 
 export interface RouterSettings extends SharedSettings {
-  /** The inbox of this process, where one serves all locks. */
+  /** The Pub/Sub channel on which this process is told that it got a lock. Not used on a Cluster, where each lock has its own channel. */
   readonly inbox: string;
 }
 
-/** Keeps connections to all servers open. */
+/** Knows which Redis server stores each lock, and keeps a connection to each server open. */
 export interface Router extends Servers {
   /** Whether the last attempt to reach Redis failed. */
   readonly isDown: boolean;
@@ -26,15 +26,18 @@ export interface Router extends Servers {
   serverOf(state: string): Connector | undefined;
   /** Begins to connect. Resolves when the first attempt has succeeded or failed. */
   start(): Promise<void>;
-  /** See {@link Connector.seekPrimary}. */
+  /** Reconnects at once if the address last led to a replica, and returns whether it does. See {@link Connector.seekPrimary}. */
   seekPrimary(): boolean;
   close(): void;
 }
 
-/** Number of keys at the start of a trial whose slots cover each quarter of the range. */
+/**
+ * How many made-up keys the test of Redis' permissions uses outside a Cluster. The first four fall into different quarters of the hash
+ * slots, so they reach different shards behind a proxy.
+ */
 const SPREAD_KEYS = 4;
 
-/** One server, or the master that Sentinel names. */
+/** The router for a Redis that is no Cluster: all locks are on one server, or on the master that Sentinel names. */
 export class SingleRouter implements Router {
   readonly isCluster = false;
   private readonly server: Connector;
@@ -53,7 +56,8 @@ export class SingleRouter implements Router {
         disconnected: (server, reason) => user.disconnected(server, reason),
         suspected: () => undefined,
         failed: (server, error) => user.disconnected(server, unreachable(error)),
-        // Only a Cluster does that.
+        // Only a Cluster node ends subscriptions by itself. If it happens here anyway, the connection is closed, and the next one
+        // subscribes again.
         unsubscribed: (server) => server.connection?.end(new Error('the inbox was unsubscribed')),
         received: (channel, message) => user.received(channel, message),
       },

@@ -8,24 +8,29 @@ import { replyTo, isErrorReply, refusedBy } from '../../redis-server/rejected-co
 /** How long one handshake waits for a server that loads its data. */
 const MAX_LOADING_WAIT_MS = 1_000;
 
-/** Short, because a lease may be waiting to be renewed. */
+/**
+ * The interval between two checks whether Redis has finished loading its data. It is short, because a lease may be waiting to be renewed.
+ */
 const LOADING_POLL_MS = 25;
 
 /** What a server says about itself at the handshake. */
 export interface ServerMetadata {
-  /** Empty where INFO is forbidden. */
+  /** The fields of the server's reply to INFO. Empty if INFO is forbidden. */
   readonly info: ServerInfo;
-  /** Changes with every start of the server. Undefined where INFO is forbidden. */
+  /** Redis' `run_id`, which changes with every start of the server. Undefined if INFO is forbidden. */
   readonly runId: string | undefined;
   /** Milliseconds of Redis' clock at which the server started, at the latest. */
   readonly startedAt: number | undefined;
-  /** Whether it has been a replica since that start. Redis tells that from version 7 on. */
+  /** Whether the server has been a replica at some time since it started. Redis reports that from version 7 on. */
   readonly wasReplica: boolean;
-  /** Whether it has sharded channels (Redis 7, unless they were disabled). */
+  /** Whether the server has sharded Pub/Sub, as Redis 7 does unless the commands were disabled. */
   readonly sharded: boolean;
-  /** Whether this connection speaks RESP3: messages and replies on one connection. */
+  /** Whether this connection uses the protocol RESP3, in which Pub/Sub messages and replies can share one socket. */
   readonly resp3: boolean;
-  /** The connection's id and address. By these the server can end it when it broke on our side only. */
+  /**
+   * The id and address by which Redis knows this connection. If the connection breaks on the client's side only, the next connection passes
+   * them to CLIENT KILL.
+   */
   readonly client: { readonly id: string; readonly address: string } | undefined;
   readonly isCluster: boolean;
   /** Milliseconds of Redis' clock at the handshake. NaN where TIME is forbidden. */
@@ -38,7 +43,8 @@ export interface ServerMetadata {
  * @throws {LockConfigurationError} the server can't keep a lock: it is too old.
  */
 export async function queryServer(connection: Redis): Promise<ServerMetadata> {
-  // ioredis 5 has no such field. HELLO names the version in use, because without one Dragonfly switches to RESP2.
+  // Reads the protocol version that ioredis uses, which ioredis 5 doesn't expose. The HELLO below repeats that version, because a HELLO
+  // without one makes Dragonfly, a Redis-compatible server, switch to RESP2.
   const { protocol } =
     (connection as { readonly condition?: { readonly protocol?: number } }).condition ?? {};
   const [info, hello, client, spublish, time] = await Promise.all([
@@ -64,17 +70,21 @@ export async function queryServer(connection: Redis): Promise<ServerMetadata> {
     runId: fields.get('run_id'),
     startedAt: uptime === undefined ? undefined : now - Number(uptime) * 1_000,
     wasReplica: Number(fields.get('total_net_repl_input_bytes')) > 0,
-    // A server replies with null for a command that it has not, whatever version it says to be.
+    // Trusts COMMAND INFO over the version number, because a server replies with null for a command that it lacks, whatever version it
+    // claims. The version decides only if COMMAND is forbidden.
     sharded: spublish === undefined ? version >= 7 : Array.isArray(spublish[0]),
     resp3: Number(valueOf('proto')) === 3,
     client: id !== undefined && address !== undefined ? { id, address } : undefined,
-    // An ACL may forbid INFO, but not HELLO.
+    // The reply to HELLO also tells whether the server is a Cluster node. An ACL can forbid INFO, but not HELLO.
     isCluster: fields.get('cluster_enabled') === '1' || valueOf('mode') === 'cluster',
     now,
   };
 }
 
-/** Error replies only say that we may not send the command; a broken connection has to fail the handshake. */
+/**
+ * Returns a `catch` handler that gives a default value if Redis rejects an optional command. It rethrows if the connection broke or the
+ * server isn't ready, because the handshake has to fail then.
+ */
 function orElse<T>(instead: T): (error: Error) => T {
   return (error) => {
     if (!isErrorReply(error) || /^(LOADING|NOAUTH|MASTERDOWN)/.test(error.message)) throw error;

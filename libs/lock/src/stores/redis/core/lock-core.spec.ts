@@ -9,7 +9,7 @@ const TERMS = { waits: true, ttl: 10_000, holdAtLeast: 0, limit: 1 };
 
 /** One lock of one process, with a Redis whose replies the test writes. All clocks show the same time. */
 class Scene {
-  /** What the calls heard, in order. */
+  /** The results that the calls were given, in order, such as "a has the lock". */
   readonly heard: string[] = [];
   readonly sent: Command[] = [];
   now = 1_700_000_000_000;
@@ -63,7 +63,10 @@ class Scene {
     return this.core.giveUp(this.call(name));
   }
 
-  /** What was sent since the last look: the script's arguments without process, inbox and what a grace period needs. */
+  /**
+   * Returns and clears the commands that were sent to Redis. Each is reduced to the script's arguments for waiters, releases and
+   * cancellations.
+   */
   takeSent(): string[] {
     return this.sent
       .splice(0)
@@ -203,7 +206,7 @@ describe('the core of a lock', () => {
     scene.now += 4_000;
     scene.core.tick(scene.now);
     scene.now += 1;
-    // A new waiter holds all commands back until the end of the turn.
+    // A new waiter delays all commands until the next `tick()`.
     scene.acquire('b');
     scene.extend('a', 1);
     scene.reply(`E-${scene.now}${scene.now + 10_000}`);
@@ -229,7 +232,7 @@ describe('the core of a lock', () => {
     const lease = Number(scene.sent[0]?.args[1]);
     expect(lease).toBeGreaterThan(60_000);
     const reply = `E-${scene.now}${scene.now + lease}`;
-    // Even a slow reply serves it now, or it would never start.
+    // Call b gets the lock even after a slow reply to the renewal. If it needed another renewal each time, it would never start.
     scene.now += 3_000;
     scene.reply(reply);
     expect(scene.heard).toContain('b has the lock');
@@ -309,7 +312,7 @@ describe('the core of a lock', () => {
     scene.core.setConversation(undefined, scene.now, new Error('the connection was closed'));
     scene.takeSent();
     scene.connect();
-    // The third one never got a reply, so it has no ticket.
+    // Call c never got a reply, so it is sent without a queue position (0).
     expect(scene.takeSent()).toEqual([
       'W2:1:10000:1:0000000000000007,4:1:10000:1:0000000000000008,6:1:10000:1:0',
     ]);
@@ -335,14 +338,15 @@ describe('the core of a lock', () => {
     }
     scene.reply(scene.queued('2:0000000000000007'));
     scene.reply(scene.queued('4:0000000000000008'));
-    // Redis dropped the first entry, because the inbox was not heard for a moment.
+    // Redis dropped the queue entry of call a, because the process's Pub/Sub connection was down for a moment, and grants the entry of call
+    // b.
     scene.core.received(scene.granted(9, '4:1:10000:1'), scene.now);
     expect(scene.heard).toEqual(['a has the lock']);
-    // The first entry has no waiter any more.
+    // The queue entry of call a has no waiter any more, so it is cancelled.
     expect(scene.takeSent()).toEqual(['W  2:1:10000:1']);
     scene.release('a');
     scene.core.tick(scene.now);
-    // The second call takes over the ticket of the entry that was used up.
+    // Call b gets a new queue entry, at the queue position (8) of the entry that call a has used up.
     expect(scene.takeSent()).toEqual(['W5:1:10000:1:0000000000000008 0000000000000009:0']);
   });
 
@@ -353,7 +357,7 @@ describe('the core of a lock', () => {
     const grant = scene.granted(9, '2:1:10000:1');
     scene.now += 11_000;
     scene.core.received(grant, scene.now);
-    // A sweep may have queued the old entry again.
+    // The old queue entry is also cancelled, because the periodic resending of entries may have put it into Redis' queue again.
     expect(scene.takeSent()).toEqual(['W3:1:10000:1:0000000000000007 0000000000000009:0 2:1:10000:1']);
     expect(scene.heard).toEqual([]);
   });

@@ -1,6 +1,9 @@
 /** Relates the times in Redis' replies to the local clock, so that a lease ends in this process before it ends in Redis. */
 
-/** Clocks drift apart by at most this share of the time that passes: ten times what a quartz does. */
+/**
+ * The largest assumed drift between Redis' clock and the local one, as a share of the elapsed time. It is ten times the drift of a quartz
+ * clock.
+ */
 export const DRIFT = 0.001;
 
 /**
@@ -11,24 +14,30 @@ export class RedisClock {
   private ahead: number | undefined;
   private observedAt = 0;
 
-  /** Takes in the time that a reply carries. */
+  /**
+   * Updates the estimate of Redis' clock from the time in a reply. `sentAt` and `receivedAt` are the local times of the command and of that
+   * reply.
+   */
   observe(redisNow: number, sentAt: number, receivedAt: number): void {
     const atMost = redisNow - sentAt;
     const atLeast = redisNow - receivedAt - 1;
     const known = this.bound(receivedAt);
-    // Even the lowest possible value is above the old bound. So a clock was set, and the old bound is wrong.
+    // Keeps the old estimate of how far Redis' clock is ahead if it is tighter than the new one, and still possible. If it is below
+    // `atLeast`, one of the clocks was set, and the old estimate is wrong.
     if (known !== undefined && known < atMost && known >= atLeast) return;
     this.ahead = atMost;
     this.observedAt = receivedAt;
   }
 
-  /** The earliest moment, on the local clock, at which Redis' clock may show this. */
+  /**
+   * Converts a time of Redis' clock to the earliest local time that it can correspond to. Undefined until a reply has shown Redis' time.
+   */
   earliest(redisTime: number, now: number): number | undefined {
     const bound = this.bound(now);
     return bound === undefined ? undefined : redisTime - bound;
   }
 
-  /** Redis' time now, at the most. */
+  /** The latest time that Redis' clock can show now. Undefined until a reply has shown Redis' time. */
   latest(now: number): number | undefined {
     const bound = this.bound(now);
     return bound === undefined ? undefined : now + bound;

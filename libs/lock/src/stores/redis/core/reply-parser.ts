@@ -1,63 +1,77 @@
 /** Parses the compact replies and messages of the Lua scripts. The header of each script describes its format. */
 
-/** What Redis says about one lock: a reply to `sync`, or a message of an inbox. Times are of Redis' clock. */
+/** The state of one lock, as Redis reports it in a reply of sync.lua or in a Pub/Sub message. Times are milliseconds of Redis' clock. */
 export interface LockReport {
   readonly now: number;
-  /** When the first grant expires, or the lock opens; in the past where the lock is free. */
+  /**
+   * When the first lease on the lock expires, or when a lock that is closed without a holder opens again. It is in the past if the lock is
+   * free.
+   */
   readonly ends: number;
-  /** The script stopped at a limit, and has to be sent again. */
+  /**
+   * Whether the Lua script stopped before it had worked through the waiting queue, so as not to block Redis. It then has to be run again.
+   */
   readonly hasMore: boolean;
-  /** No call gets the lock for a while, because Redis lost data. */
+  /** Whether Redis lost data, and grants the lock to no call for a while, so that the previous holder can restore it. */
   readonly isGracePeriod: boolean;
-  /** The grants by which this process has the lock. */
+  /** The leases that this process has on the lock. There can be several if the lock allows several holders. */
   readonly grants: readonly ReportedGrant[];
   /** A process that has the lock, if this one does not. */
   readonly holder: string | undefined;
-  /** Tickets of entries, by their ids. */
+  /**
+   * The position that Redis has given each of this process's entries in the waiting queue, by the entry's id. A lower number gets the lock
+   * earlier.
+   */
   readonly tickets: ReadonlyMap<number, string>;
-  /** The released grants that Redis did not have, and the lock's counter before the command. */
+  /**
+   * Set if the command released leases that Redis no longer had: their tokens, and the lock's counter of fencing tokens before the command.
+   */
   readonly missed: { readonly counter: string; readonly tokens: readonly string[] } | undefined;
 }
 
 export interface ReportedGrant {
-  /** When it expires, by Redis' clock. */
+  /** When the lease expires, by Redis' clock. */
   readonly ends: number;
-  /** 16 digits: the fencing token of the first call. */
+  /** The fencing token of the first call that gets the lock through this grant, as 16 digits. */
   readonly token: string;
-  /** The entries that it serves, as the scripts write them. */
+  /** The entries of the waiting queue for which Redis has granted the lock, in the format of the Lua scripts. */
   readonly text: string;
   readonly entryIds: readonly number[];
-  /** How many calls it serves: each has a token of its own. */
+  /** How many calls may get the lock through this grant, one after another. Each gets its own fencing token. */
   readonly count: number;
 }
 
-/** The first character of replies and messages: see the headers of the scripts. */
+/** The first character of a Lua script's reply or Pub/Sub message, which tells its kind. The header of each script describes the rest. */
 export const Code = {
   GRANTED: 'G',
   /** A renewal came too late: another process may have the lock. */
   LOST: 'X',
-  /** Released, and the queue is empty. */
+  /** The lock was released, and no call waits for it. */
   RELEASED: 'R',
   /** A forced release found the lock free. */
   FREE: 'N',
-  /** A forced release left a grant alone, because it serves several calls. */
+  /**
+   * A forced release did nothing, because Redis has granted the lock to several calls of one process, and only that process knows which one
+   * holds it.
+   */
   BATCH: 'B',
-  /** A message: the lock was released by force. */
+  /** A Pub/Sub message that tells the holder that its lock was released by force. */
   FORCED: 'L',
 } as const;
 
 const NO_TICKETS: ReadonlyMap<number, string> = new Map();
 
 /**
- * Reads a reply of `sync`, or a GRANTED message. Each free lock needs it, and with indexOf it takes half as long as with split
- * and map.
+ * Parses a reply of sync.lua, or a Pub/Sub message that grants a lock. It runs for every lock that is taken, so it uses `indexOf`, which
+ * takes half as long as `split` and `map`.
  */
 export function readReport(whole: string): LockReport {
   const bar = whole.indexOf('|', whole.lastIndexOf(';'));
   const text = bar === -1 ? whole : whole.slice(0, bar);
   const isGranted = text.startsWith(Code.GRANTED);
   const grants: ReportedGrant[] = [];
-  // A semicolon follows each grant, and the holder.
+  // In the reply, a semicolon ends each lease that this process has, or else the id of the holder's process. The queue positions
+  // (`tickets`) follow the last semicolon.
   let end = text.indexOf(';');
   let tickets = end + 1;
   if (isGranted) {
@@ -75,14 +89,17 @@ export function readReport(whole: string): LockReport {
     hasMore: text[1] === '+',
     isGracePeriod: text[1] === '!',
     grants,
-    // Points and exclamation marks mean that no process holds it: see state.lua.
+    // Dots or exclamation marks in place of a process id mean that the lock has no holder: see state.lua.
     holder: isGranted || /[.!]/.test(text.charAt(28)) ? undefined : text.slice(28, end),
     tickets: tickets === text.length ? NO_TICKETS : readTickets(text.slice(tickets)),
     missed: bar === -1 ? undefined : readMissed(whole.slice(bar + 1)),
   };
 }
 
-/** Reads the end (13), the token (16) and the entries of a grant. */
+/**
+ * Parses one granted lease in a script's reply: its end time (13 digits), its fencing token (16 digits), and the entries of the waiting
+ * queue that it is for.
+ */
 function readGrant(report: string, start: number, end: number): ReportedGrant {
   const text = report.slice(start + 29, end);
   const entryIds: number[] = [];
@@ -104,12 +121,12 @@ function readGrant(report: string, start: number, end: number): ReportedGrant {
   };
 }
 
-/** The clock and the end of a lease, as `sync` and `extend` reply them. */
+/** Reads Redis' current time and the end of the lease from a reply of sync.lua or extend.lua. */
 export function readTimes(text: string): { readonly now: number; readonly ends: number } {
   return { now: Number(text.slice(2, 15)), ends: Number(text.slice(15, 28)) };
 }
 
-/** A token as the scripts take it. */
+/** Pads a fencing token or a time in microseconds to 16 digits, because the Lua scripts compare these numbers as text. */
 export function sixteenDigits(value: number): string {
   return String(value).padStart(16, '0');
 }

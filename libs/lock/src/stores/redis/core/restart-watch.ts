@@ -7,30 +7,35 @@ import type { RedisClock } from './redis-clock.js';
 import { ServerStart } from './server-start.js';
 
 /**
- * Which starts of Redis begin a grace period. An empty Redis can't tell whether it is new, or has forgotten held locks.
- * - `seen`: a restart that this process saw.
- * - `young`: those, and a start before the first connection, until Redis has run for {@link RECENT_START_MS}. It is the default of
- *   `redisLock()`, and no value of its option.
+ * Which starts of Redis begin a grace period, in which no call gets a lock, so that forgotten holders can restore theirs. An empty Redis
+ * can't tell whether it is new, or has forgotten held locks.
+ * - `seen`: only a restart that this process saw.
+ * - `young`: also a start before this process first connected, until Redis has run for {@link RECENT_START_MS}. This is the default of
+ *   `redisLock()`, and users can't write it as a value of the option.
  * - `always`: every start, for a whole grace period.
  */
 export type AfterRestart = 'seen' | 'young' | 'always';
 
 /**
- * The default `ttl`. Holders with a longer one need no more, because they reclaim their locks as soon as they have reconnected. The
- * limit lets an application wait at startup until no call meets a grace period.
+ * For how long after its start a Redis that this process meets for the first time grants no lock, so that forgotten holders can restore
+ * theirs. It equals the default `ttl`. Holders with a longer `ttl` need no more time, because they restore their locks as soon as they have
+ * reconnected. With a fixed limit, an application can wait at startup until no call is affected.
  */
 export const RECENT_START_MS = 10_000;
 
-/** What a server tells at a handshake. Times are milliseconds of its clock. */
+/** What a Redis server reports about itself when a connection opens. Times are milliseconds of the server's clock. */
 export interface Handshake {
-  /** Changes with every start. Undefined where INFO is forbidden, as is `startedAt`. */
+  /** Redis' `run_id`, which changes with every start of the server. This and `startedAt` are undefined if INFO is forbidden. */
   readonly runId: string | undefined;
   readonly startedAt: number | undefined;
   readonly wasReplica: boolean;
   readonly now: number;
 }
 
-/** Decides by the handshakes with one address whether its server may have forgotten locks. */
+/**
+ * Detects that the Redis server at one address has restarted, and so may have forgotten locks. It compares what the server reports on each
+ * new connection.
+ */
 export class RestartWatch {
   private runId: string | undefined;
   private start: ServerStart | undefined;
@@ -41,12 +46,14 @@ export class RestartWatch {
     private readonly youth = RECENT_START_MS,
   ) {}
 
-  /** Takes a handshake, and the local time after it. */
+  /** Records what the server has reported on a new connection. `now` is the local time just after that report. */
   see({ runId, startedAt, wasReplica, now: redisNow }: Handshake, now: number): void {
     const isFirst = this.runId === undefined;
-    // A promoted replica is another server, and has the data of the last one.
+    // A new `run_id` means a restart, unless the server is a replica that was promoted in a failover. That server has the data of the
+    // former master.
     const hasRestarted = !isFirst && runId !== this.runId && !wasReplica;
-    // After the clock was set back, an earlier handshake with this server tells more about its age.
+    // If the same server now reports a start in the future, its clock was set back. The start time from the earlier connection is more
+    // reliable then, and is kept.
     const isKnown = runId === this.runId && startedAt !== undefined && startedAt > redisNow;
     this.runId = runId;
     const isUnseen = this.afterRestart === 'young' && isFirst;
@@ -55,14 +62,20 @@ export class RestartWatch {
     this.maxGracePeriod = isUnseen ? this.youth : Infinity;
   }
 
-  /** See `Conversation.server`. */
+  /**
+   * Returns the server's start if it is so recent that the server may have forgotten a holder, and for how long after that start the lock
+   * stays closed: `wanted` milliseconds at most.
+   */
   recentStart(wanted: number, clock: RedisClock | undefined, now: number): RecentStart | undefined {
     const gracePeriod = Math.min(wanted, this.maxGracePeriod);
     const startedAt = this.start?.ifRecent(gracePeriod, clock, now);
     return startedAt === undefined ? undefined : { startedAt, gracePeriod };
   }
 
-  /** Milliseconds until a start that counts is no longer young, or 0. */
+  /**
+   * Milliseconds until a Redis that may have forgotten locks has run for {@link RECENT_START_MS}, or 0. The application's startup waits
+   * this long.
+   */
   remainingYouth(now: number): number {
     return Math.max(0, this.youth - (this.start?.ageAt(now) ?? Infinity));
   }

@@ -4,11 +4,12 @@ import type { Caller } from './lock-core.types.js';
 const NONE: readonly Grant[] = [];
 
 /**
- * Grants that are in use, and need nothing before a certain time. The core looks at its other grants after every input. With
- * 5,000 readers in one process, that would block the event loop for longer than their leases.
+ * Sets aside the leases (grants) of a lock with many holders, until each needs a renewal or ends. `LockCore` loops over its other leases
+ * after every event. With 5,000 readers in one process, looping over all of them would block the event loop for longer than the leases
+ * last.
  */
 export class RestingGrants {
-  /** No grant needs anything before that time. */
+  /** The earliest time at which one of the leases that are set aside here needs a renewal, or ends. */
   wakeAt = Infinity;
   private readonly byToken = new Map<string, Rest>();
   private readonly byCall = new Map<Caller | undefined, Grant>();
@@ -36,7 +37,7 @@ export class RestingGrants {
     this.wakeAt = Math.min(this.wakeAt, until);
   }
 
-  /** Returns whether the grant was resting. */
+  /** Removes a lease from those that are set aside. Returns whether it was among them. */
   delete({ token }: Grant): boolean {
     this.byCall.delete(this.byToken.get(token)?.call);
     const wasResting = this.byToken.delete(token);
@@ -44,7 +45,10 @@ export class RestingGrants {
     return wasResting;
   }
 
-  /** Removes the grants whose time has come. That is seldom, because leases of one length are renewed together. */
+  /**
+   * Removes and returns the leases that now need a renewal, or have ended. The loop over all leases runs seldom, because leases of the same
+   * length are renewed together.
+   */
   takeDue(now: number): readonly Grant[] {
     if (now < this.wakeAt) return NONE;
     const due: Grant[] = [];

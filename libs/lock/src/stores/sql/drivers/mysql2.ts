@@ -155,7 +155,7 @@ function unusedPool(mysql: Mysql2, options: object | undefined, uri: string | un
   const pool = mysql.createPool(
     uri === undefined
       ? { ...options }
-      : // Old versions don't decode the name.
+      : // Decodes the database's name here, because old versions of mysql2 don't.
         { database: decodeURIComponent(new URL(uri).pathname.slice(1)), ...options, uri },
   );
   pool.end();

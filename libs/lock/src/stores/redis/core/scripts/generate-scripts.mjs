@@ -43,7 +43,7 @@ function include(folder, text) {
   );
 }
 
-/** Comments and indentation stay here: an EVAL sends the whole source. */
+/** Strips comments and indentation from a Lua script, because an EVAL sends the whole source to Redis. */
 function minify(text) {
   return text
     .split('\n')
