@@ -8,6 +8,6 @@ export interface CommandIo {
   say(text: string): void;
   /** Asks the user a yes-or-no question. Absent without a terminal. */
   readonly ask?: (question: string) => Promise<boolean>;
-  /** Ends `list --watch`. */
+  /** When this signal aborts, the command `list --watch` stops refreshing, and ends. */
   readonly signal?: AbortSignal;
 }

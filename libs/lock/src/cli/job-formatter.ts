@@ -7,7 +7,7 @@ const HEAD = ['  JOB', 'METHOD', 'STATE', 'LAST RUN (UTC)', 'LAST SUCCESS', 'NEX
 
 /**
  * The printed key of a job is cut off at this length, because it lists all of the job's lock keys, which can be thousands. The output of
- * `--json` is not cut off here.
+ * `--json` shows more of them.
  */
 const MAX_KEY_LENGTH = 60;
 

@@ -111,7 +111,7 @@ function cellsOf({ key, trouble, holders, waiting, waiters, rate }: ListedLock):
 
 function holderText(holder: ListedHolder | undefined): string {
   if (holder === undefined) return '';
-  // A process that doesn't respond was killed, is paused, or has lost its network.
+  // Points out a holder whose process doesn't respond. That process was killed, is paused, or has lost its network.
   const silence = holder.process.answers ? '' : ', which does not answer';
   return `${callText(holder)}${silence}`;
 }

@@ -48,7 +48,7 @@ export interface LeaseAnswer {
  * @publicApi
  */
 export interface LeaseStore {
-  /** For people: `DynamoDB`. */
+  /** The name of the store in messages, such as `DynamoDB`. */
   readonly name?: string;
   /** Whether `take` returns a token: a safe integer above those of all earlier holders of the key. */
   readonly fencing?: boolean;

@@ -427,7 +427,7 @@ export class Quorum {
     if (client.status === 'ready' || isErrorReply(error)) return withoutSecrets(error).message;
     const trouble = this.troubles.get(client);
     const isUnexplained = trouble === undefined || isCutOff(trouble);
-    // ioredis waits for a node that loads, and emits no error meanwhile.
+    // A Redis node that is connected but not ready is probably loading its data. ioredis waits for that, and emits no error meanwhile.
     if (client.status === 'connect' && (isUnexplained || trouble.includes('ECONNREFUSED')))
       return 'connected, but not ready: it may be loading its data';
     const reason = trouble ?? 'not connected';
