@@ -86,7 +86,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
       'typeorm/tenants/copies.guard',
       'gives a wrapper of its own a connection',
       '',
-      /share one connection/,
+      /shares the call's connection/,
     ),
   ),
   layerThat(

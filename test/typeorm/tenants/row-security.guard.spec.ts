@@ -148,6 +148,8 @@ describe('a query runner with the role of another', () => {
   it('is refused if it queries after its reset', async () => {
     await start("tenant = 'a'");
     const afterReset = (runner: Sender) => runner.query('RESET ROLE').then(() => seen(runner));
-    await expect(call(() => onRunner(() => onRunner(afterReset)))).rejects.toThrow('share one connection');
+    await expect(call(() => onRunner(() => onRunner(afterReset)))).rejects.toThrow(
+      "shares the call's connection",
+    );
   });
 });
