@@ -5,36 +5,53 @@ import type { Statements } from './statement-script.js';
 /**
  * The statements that inspect or end the locks and sessions of other connections. They run on a connection that has no transaction.
  *
- * A number alone never says which session to interrupt. A proxy greets its clients with numbers of its own, and passes a server's
- * session on to other clients. After a failover, another server gives the same numbers to others. So each connection has a random
- * **tag**, which the server shows: on PostgreSQL in a comment before each statement, on MariaDB and MySQL as a named lock that each
- * transaction takes.
+ * A session id alone doesn't safely identify the session to interrupt. A proxy gives its clients ids of its own, and passes a server's
+ * session on to other clients. After a failover, the new server gives the same ids to other sessions. So each connection has a random
+ * **tag**, which other sessions can look up in the server. On PostgreSQL, the tag is a comment before each statement. On MariaDB and MySQL,
+ * it is a named lock (`GET_LOCK`) that each transaction takes.
  */
 export interface AdminStatements {
-  /** The database's view of the lock: its sessions, the holder first, and then the rest of a `holdAtLeast`. */
+  /**
+   * Returns the sessions that hold or wait for the lock, with the holder first. A further row follows while a `holdAtLeast` keeps the lock
+   * closed.
+   */
   inspect(lock: LockIdentity): Statements;
-  /** Returns a row if a call holds the lock. Absent where nothing but a holder keeps a call from its lock. */
+  /**
+   * Returns a row if a call holds the lock. After a wait has timed out, this tells a busy lock from a blocked table. PostgreSQL doesn't
+   * need this query, because only a holder can block an advisory lock.
+   */
   lookForHolder?(lock: LockIdentity): string;
-  /** Ends the holder's connection and its `holdAtLeast`. Returns a row for each, with the ended `session`. */
+  /**
+   * Kills the connection of the lock's holder, and ends the lock's `holdAtLeast`. Returns a row for each of the two that existed. The
+   * holder's row has the id of the killed `session`.
+   */
   forceRelease(lock: LockIdentity): Statements;
-  /** Ends the statement by which a session waits for a lock; does nothing if the session does anything else. */
+  /** Cancels the statement of the connection with this tag, but only if that statement is waiting for one of the library's locks. */
   cancelWait(tag: string): Statements;
-  /** {@link cancelWait}, but only if the session waits for a row. Absent where the server ends such a wait in time. */
+  /**
+   * Like {@link cancelWait}, but cancels only a wait for a row lock. Only PostgreSQL has this method, because its own timeout starts again
+   * whenever the row gets a new holder.
+   */
   cancelRowWait?(tag: string): Statements;
   /**
-   * Ends any wait for a lock by the session of a closed connection, which then ends by itself. Absent where the server does that.
-   * A wait for a replica stays, because its end would show others a commit that a failover can lose.
+   * Cancels a statement that still waits for any lock of the database after its client has closed the connection. The session then ends by
+   * itself. MariaDB lacks this method, because its server cancels such statements.
+   *
+   * A COMMIT that waits for a replica is not cancelled. Other sessions would then see data that a failover can still lose.
    */
   cancelAbandoned?(tag: string): Statements;
-  /** Ends the session of a broken connection, if the server still has its transaction. Returns a row until that is over. */
+  /**
+   * Kills the session that a broken connection has left in the server, if its transaction is still open. Returns a row as long as that
+   * session exists.
+   */
   endOrphan(tag: string): Statements;
-  /** Returns a row if the server runs a query in the session's transaction, which began at least `age` ms ago. */
+  /** Returns a row if this session is running a query, in a transaction that began at least `age` milliseconds ago. */
   lookAtWork(session: number, age: number): Statements;
-  /** Ends the session if it still has the transaction of this grant, and {@link lookAtWork} finds that it works. */
+  /** Kills a holder's session, if the session is still in the transaction that got the lock and is running a query ({@link lookAtWork}). */
   endWork(grant: { readonly session: number }, tag: string, age: number): Statements;
 }
 
-/** Digits that no other connection has, in any process. */
+/** Creates a connection's tag: random digits by which other connections find its session in the server. */
 export function newTag(): string {
   return randomBytes(8).readBigUInt64BE().toString();
 }

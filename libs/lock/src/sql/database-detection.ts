@@ -5,12 +5,14 @@ import { MYSQL } from './mysql/mysql.js';
 import { POSTGRES } from './postgres/postgres.js';
 import type { SqlDatabase } from './sql-database.js';
 
-/** Ends the version of a MariaDB whose session has `innodb_snapshot_isolation` on. */
+/** The suffix that {@link VERSION_QUERY} adds to MariaDB's version if the session has `innodb_snapshot_isolation` on. */
 const STRICT = ' with snapshot isolation';
 
 /**
- * Queries the server's version. Only MariaDB runs the SQL inside the comment, which identifies MariaDB: its version can be set to any text,
- * and its older releases lack the variable.
+ * Queries the server's version. Only MariaDB runs the SQL inside the `/*M!` comment, which appends " MariaDB". The version alone would not
+ * identify MariaDB, because an operator can set it to any text.
+ *
+ * `innodb_snapshot_isolation` is looked up in a table, because older releases of MariaDB lack that variable.
  */
 export const VERSION_QUERY =
   `SELECT concat(version() /*M! , ' MariaDB', (SELECT IF(COUNT(*) > 0, '${STRICT}', ' ') FROM information_schema.SESSION_VARIABLES ` +
@@ -61,7 +63,9 @@ export function unsupportedDatabase(
   );
 }
 
-/** By TypeORM's type, or the server's version. */
+/**
+ * Why a database is not supported, for the error message. The patterns match the `type` of a TypeORM data source, or the server's version.
+ */
 const REASONS: readonly (readonly [RegExp, string])[] = [
   [
     /sqlite|sqljs|capacitor|cordova|expo|nativescript|react-native/,

@@ -2,10 +2,13 @@
 import { LOCK_ALL_KEYS_ADVICE, replaceAdvice, type LockBusyError } from '../contracts/lock-error.js';
 
 /**
- * What an error of the database means for a lock. `busy`: another call held it for the whole wait time. `deadlock`: the
- * whole transaction may be tried again. `schema`: the lock table is missing, is another one, or may not be used.
- * `unsupported`: the server lacks a feature that the statement needs. `value`: the key's value doesn't fit the column. `unavailable`: all
- * else.
+ * What an error of the database means for a lock:
+ * - `busy`: another call held the lock for the whole wait time.
+ * - `deadlock`: the whole transaction may be tried again.
+ * - `schema`: the lock table is missing or has other columns, or the user lacks a privilege on it.
+ * - `unsupported`: the server lacks a feature that the statement needs.
+ * - `value`: the value in the key doesn't fit the entity's column.
+ * - `unavailable`: any other error.
  */
 export type DatabaseFailure = 'busy' | 'deadlock' | 'schema' | 'unsupported' | 'value' | 'unavailable';
 
@@ -23,7 +26,10 @@ export function failureOf(error: unknown, failures: FailureCodes): DatabaseFailu
 export const BLOCKED_TABLE_ADVICE =
   'One possible cause is a blocked table, as during a backup or ALTER TABLE.';
 
-/** Whether PostgreSQL's table of locks is full. Other lacks of memory have the same code. A translated hint keeps the setting's name. */
+/**
+ * Whether PostgreSQL has run out of shared memory for locks. Other out-of-memory errors have the same code, so this looks for the setting's
+ * name in the error's hint. That name stays the same in a translated hint.
+ */
 export function isOutOfLocks(error: unknown): boolean {
   return wrappedErrorsOf(error).some(({ hint }) => String(hint).includes('max_locks_per_transaction'));
 }
@@ -33,8 +39,8 @@ export const TOO_MANY_LOCKS_ADVICE: string =
   'Give calls fewer keys, or raise max_locks_per_transaction.';
 
 /**
- * Adds the cause to a `LockBusyError` if the database has ended the wait because of a deadlock or an old snapshot. The failure `deadlock`
- * includes both.
+ * Replaces the advice of a `LockBusyError` if the database ended the wait early: because of a deadlock, or because the row is newer than
+ * the transaction's snapshot on MariaDB.
  */
 export function explainDeadlock(error: LockBusyError): void {
   if (hasCode(error.cause, 1020)) {
@@ -55,7 +61,10 @@ export function hasCode(error: unknown, code: number | string): boolean {
   return codesOf(error).includes(String(code));
 }
 
-/** To hide which users exist, MySQL gives an unknown one a random login plugin. Since 8.4, one of those plugins is switched off. */
+/**
+ * An error that MySQL 8.4 and later can send for an unknown user. To hide which users exist, MySQL gives an unknown user a random login
+ * plugin, and one of those plugins is switched off.
+ */
 const PLUGIN_NOT_LOADED = 1524;
 
 /**
@@ -79,12 +88,15 @@ const REFUSED_LOGIN = [
   NO_PUBLIC_KEY,
 ];
 
-/** PgBouncer has one code for all its errors, and pg has none for a missing password. */
+/**
+ * Recognizes by their message the login errors that have no code of their own. PgBouncer uses one code for all its errors, and the pg
+ * driver has no code for a missing password.
+ */
 const REFUSED_LOGIN_TEXT = /no such (database|user)|authentication failed|client password must be/;
 
 /** Whether the server runs, but lacks the database or refuses the user. */
 export function isRefusedLogin(error: unknown): boolean {
-  // PostgreSQL has one code for all missing rights. Only that to connect ends the session.
+  // PostgreSQL uses the code 42501 for every missing privilege. Only a missing CONNECT privilege is also FATAL.
   const mayNotConnect = wrappedErrorsOf(error).some(
     ({ code, severity }) => code === '42501' && severity === 'FATAL',
   );
@@ -101,8 +113,8 @@ export function isAccountLocked(error: unknown): boolean {
 }
 
 /**
- * The advice for a write that row-level security has rejected, or else undefined. That error has the same code as a missing privilege, and
- * Prisma drops its `routine`.
+ * The advice for a write that PostgreSQL's row-level security has rejected, or undefined for any other error. That error has the same code
+ * as a missing privilege, so it is recognized by its field `routine`, or by its message, because Prisma drops that field.
  */
 export function adviceOnRowSecurity(error: unknown, table = 'distributed_lock'): string | undefined {
   const isRefused = wrappedErrorsOf(error).some(
@@ -113,12 +125,18 @@ export function adviceOnRowSecurity(error: unknown, table = 'distributed_lock'):
   return `Disable row-level security on the table ${table}, or give the active role a policy for all its rows.`;
 }
 
-/** Whether the user or role lacks a right on a table or routine. MySQL and MariaDB say the same if that is missing. */
+/**
+ * Whether the user or role lacks a privilege on a table or routine. MySQL and MariaDB may send the same error if the table or routine
+ * doesn't exist.
+ */
 export function isDenied(error: unknown): boolean {
   return ['42501', 1142, 1143, 1370].some((code) => hasCode(error, code));
 }
 
-/** Whether PostgreSQL has refused to end another session. That has the code of a missing right on a table. */
+/**
+ * Whether PostgreSQL has denied `pg_terminate_backend()`. That error has the same code as a missing privilege on a table, so its field
+ * `routine` is checked too.
+ */
 export function mayNotEndSession(error: unknown): boolean {
   return isDenied(error) && wrappedErrorsOf(error).some(({ routine }) => routine === 'pg_terminate_backend');
 }
@@ -129,12 +147,15 @@ export function mayNotEndSession(error: unknown): boolean {
  */
 export const ACCESS_DENIED = 1045;
 
-/** Whether the server says that it takes only encrypted connections: MySQL by a code, PgBouncer in words. */
+/** Whether the server has rejected a connection because it requires TLS. MySQL has an error code for that, and PgBouncer only a message. */
 export function requiresTls(error: unknown): boolean {
   return hasCode(error, 3159) || /\bSSL required/.test(errorText(error));
 }
 
-/** MySQL and MariaDB have one code for all limits of a user. All but one count per hour. */
+/**
+ * The error code of MySQL and MariaDB for every exceeded limit of a user account. All of those limits count per hour, except
+ * `max_user_connections`.
+ */
 const USER_LIMIT = 1226;
 
 export function isOverHourlyLimit(error: unknown): boolean {
@@ -150,7 +171,10 @@ export function isServerFull(error: unknown): boolean {
   );
 }
 
-/** Whether the server itself has sent the error, as one that is starting does. Its address is right then. */
+/**
+ * Whether the database server itself has sent the error, as a server does that is still starting. Such an error proves that the server's
+ * address is right.
+ */
 export function isServerResponse(error: unknown): boolean {
   return wrappedErrorsOf(error).some(({ severity, sqlMessage }) => (severity ?? sqlMessage) !== undefined);
 }
@@ -161,7 +185,10 @@ function codesOf(error: unknown): readonly string[] {
   );
 }
 
-/** An error and those inside it: Drizzle has the driver's error in `cause`, Prisma in `meta`, and Sequelize in `original`. */
+/**
+ * An error and all errors that are wrapped inside it. Drizzle has the driver's error in `cause`, Prisma in `meta`, and Sequelize in
+ * `original`.
+ */
 export function wrappedErrorsOf(error: unknown, depth = 0): readonly Readonly<Record<string, unknown>>[] {
   if (typeof error !== 'object' || error === null || depth > MAX_WRAPPERS) return [];
   const own = unwrapDriverError(error);
@@ -179,7 +206,10 @@ export function unwrapDriverError(error: unknown): Readonly<Record<string, unkno
     : unwrapDriverError(driverError);
 }
 
-/** The text of a driver's error. Some have no message, such as those of several addresses. */
+/**
+ * The message of a driver's error, or else its code or name. The message is empty in the `AggregateError` that Node throws when all
+ * addresses of a host have failed.
+ */
 export function errorText(error: unknown): string {
   if (!(error instanceof Error)) return String(error);
   const { code } = unwrapDriverError(error);

@@ -1,7 +1,8 @@
 import { unescape } from 'node:querystring';
 
 /**
- * The records of jobs of `sqlLock()`, with one row per key. It is not the lease table, whose free rows every release purges.
+ * The table in which `sqlLock()` stores the record of each scheduled job's runs, with one row per key. The records are not kept in the
+ * table of the locks themselves, because every version of the library deletes that table's free rows.
  *
  * | column       | meaning                                                                          |
  * | ------------ | -------------------------------------------------------------------------------- |
@@ -9,7 +10,7 @@ import { unescape } from 'node:querystring';
  * | `record`     | its text, with {@link encodeRecord}                                              |
  * | `expires_at` | when the row may be deleted, in milliseconds since 1970 by the database's clock  |
  *
- * Each statement is a transaction of its own, and can run twice.
+ * Each statement is a transaction of its own, and is safe to send twice.
  */
 export const JOB_TABLE = 'distributed_lock_job';
 
@@ -18,10 +19,10 @@ export abstract class JobTable {
   /** SQL for the database's clock. */
   protected abstract readonly now: string;
 
-  /** The quoted name. */
+  /** The table's quoted name, with its schema if one was given. */
   readonly path: string;
 
-  /** @param schema - the connection's own when absent */
+  /** @param schema - the table's schema. The default is the connection's current schema. */
   constructor(
     protected readonly schema: string | undefined,
     quote: (name: string) => string,
@@ -32,26 +33,29 @@ export abstract class JobTable {
   /** Creates the table if it is missing. */
   abstract create(): string;
 
-  /** Gives a user the rights that records need. */
+  /** The statements that grant a database user the privileges to read and write the table. */
   abstract grant(user: string): readonly string[];
 
-  /** An INSERT that changes no row if the id is there. */
+  /** An INSERT that changes nothing if a row with that id exists. */
   protected abstract insertUnlessPresent(columnsAndValues: string): string;
 
-  /** Returns a row if the table exists. Only for databases that log each statement that fails. */
+  /**
+   * A query that returns a row if the table exists. Only PostgreSQL has it, because that server would log an error for each statement on a
+   * missing table.
+   */
   find?(): string;
 
-  /** Adds the settings that a statement needs beside those of its connection. */
+  /** Prefixes a statement with the settings that it needs on this database, such as a lock timeout. */
   guard(statement: string): string {
     return statement;
   }
 
-  /** Returns one row for {@link recordOf}, also if there is no record. */
+  /** A query for the record of one job, which {@link recordOf} parses. It returns a row even if there is no record. */
   read(id: string): string {
     return `SELECT (SELECT record FROM ${this.path} WHERE id = '${id}') AS record, ${this.now} AS clock`;
   }
 
-  /** Returns rows for {@link recordOf}. */
+  /** A query for all job records that have not expired. {@link recordOf} parses its rows. */
   list(): string {
     return `SELECT record, ${this.now} AS clock FROM ${this.path} WHERE expires_at > ${this.now}`;
   }
@@ -62,7 +66,9 @@ export abstract class JobTable {
     );
   }
 
-  /** Changes the row only if it has the expected text. Deletes it if there is no new one. */
+  /**
+   * A compare-and-swap: updates a job's record only if it still equals `expected`. If `text` is undefined, the record is deleted instead.
+   */
   replace(id: string, expected: string, text: string | undefined, keepFor: number): string {
     const action =
       text === undefined
@@ -75,7 +81,11 @@ export abstract class JobTable {
     return `DELETE FROM ${this.path} WHERE expires_at <= ${this.now}`;
   }
 
-  /** @param ascii - the attributes of a column of ASCII that is compared byte by byte */
+  /**
+   * The column definitions for CREATE TABLE.
+   *
+   * @param ascii - the SQL attributes that make a column of ASCII text compare byte by byte
+   */
   protected definition(ascii: string, longText: string): string {
     return `(
   id varchar(64) ${ascii} NOT NULL PRIMARY KEY,

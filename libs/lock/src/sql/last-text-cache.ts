@@ -1,6 +1,6 @@
 import { setImmediate } from 'node:timers';
 
-/** A shorter text is read again in a few microseconds. */
+/** The shortest SQL whose analysis is cached. Shorter SQL can be analyzed again in a few microseconds. */
 const MIN_LONG_TEXT_CHARS = 10_000;
 
 /**

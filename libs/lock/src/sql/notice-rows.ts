@@ -1,7 +1,8 @@
 /**
- * A process posts notices to tell other servers and the CLI about its troubled locks. They are rows of a table that exists anyway, so they
- * need no migration and no further right. `typeormLock()` uses the lock table (`notice-table.ts`), and `sqlLock()` its lease table
- * (`lease-table.ts`). In format 1, both have these columns:
+ * A **notice** is a report in which a process tells other servers and the CLI about one of its locks that is in trouble. Notices are stored
+ * as rows of a table that exists anyway, so they need no migration and no further privilege. `typeormLock()` uses the lock table
+ * (`notice-table.ts`), and `sqlLock()` its lease table (`lease-table.ts`). In the current format (1), notices use these columns of both
+ * tables:
  *
  * | column     | value                                                                                               |
  * | ---------- | --------------------------------------------------------------------------------------------------- |
@@ -19,15 +20,21 @@ import { lockIdentity, MAX_NAME_LENGTH } from './lock-table.js';
 import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './statement-script.js';
 
-/** A notice that is older than this belongs to a process that has ended or is paused. */
+/**
+ * The age after which a notice (a process's report of a troubled lock) is ignored. A running process rewrites its notices more often, so an
+ * older notice belongs to a process that has ended or is paused.
+ */
 export const MAX_AGE_MS = 3 * POST_INTERVAL_MS;
 
-/** During a backup, statements that wait for the table would fill the server, also after their connections are closed. */
+/**
+ * How long a statement that reads or writes reports of troubled locks may wait for a locked table. Without a limit, such statements would
+ * pile up in the server during a backup, even after their connections were closed.
+ */
 export const MAX_TABLE_WAIT_SECONDS = 1;
 
 export const HAS_NOTICE_ID = "id > 'notice' AND id < 'noticf'";
 
-/** One part of a notice. Its texts are ASCII without quotes or backslashes. */
+/** A table row with one part of a notice (a process's report of a troubled lock). Its strings are ASCII without quotes or backslashes. */
 export interface NoticeRow {
   readonly id: string;
   readonly name: string;
@@ -35,10 +42,13 @@ export interface NoticeRow {
   readonly token: number;
 }
 
-/** Splits the notices of one writer into rows, and joins those of all writers. A subclass has the statements for its table. */
+/**
+ * Stores this process's notices (reports of troubled locks) as table rows, and reads those of all processes. A long notice is split over
+ * several rows. A subclass has the SQL for its table.
+ */
 export abstract class NoticeRows {
   protected readonly prefix: string = `notice${randomBytes(8).toString('hex')}`;
-  /** The ids of the last post. */
+  /** The ids of the rows that the last call of {@link post} has written. */
   protected posted: ReadonlySet<string> = new Set();
 
   /** Returns the `id`, `name` and `age` of the rows that are younger than {@link MAX_AGE_MS}, in the order of their ids. */
@@ -55,7 +65,7 @@ export abstract class NoticeRows {
     return [...notices.values()].map(({ text, age }) => ({ text: unescape(text), age: Math.max(0, age) }));
   }
 
-  /** Replaces this writer's notices. */
+  /** Writes this process's current reports of troubled locks, and deletes its earlier reports that no longer apply. */
   async post(notices: readonly Notice[]): Promise<void> {
     const rows = new Map(notices.flatMap((notice) => this.rowsOf(notice)).map((row) => [row.id, row]));
     const over = [...this.posted].filter((id) => !rows.has(id));
@@ -75,7 +85,7 @@ export abstract class NoticeRows {
   }
 }
 
-/** The end of an INSERT that overwrites the rows of the last post. */
+/** The upsert clause with which a process overwrites its previous reports of troubled locks. */
 export function overwritingNotices(family: 'postgres' | 'mysql'): string {
   const update = (given: (column: string) => string): string =>
     ['name', 'token', 'taken_at'].map((column) => `${column} = ${given(column)}`).join();

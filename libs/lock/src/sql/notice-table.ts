@@ -1,5 +1,7 @@
 /**
- * The notices of `typeormLock()`, as rows of the lock table. Beside the columns of `notice-rows.ts`, format 1 has:
+ * Stores the notices of `typeormLock()` as rows of the lock table. A notice is a process's report of a troubled lock. Through its row,
+ * another process can also ask the writer to release that lock. Besides the columns that `notice-rows.ts` describes, the current format (1)
+ * uses these:
  *
  * | column      | value                                                                                           |
  * | ----------- | ----------------------------------------------------------------------------------------------- |
@@ -22,7 +24,7 @@ import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './statement-script.js';
 import type { PurgedDatabase } from './table-purge.js';
 
-/** How long a release waits for the holder's process. Less than the default `--timeout` of the CLI. */
+/** How long a forced release waits for the holder's process to reply. It is less than the default `--timeout` of the CLI. */
 const MAX_RESPONSE_MS = 2 * POST_INTERVAL_MS;
 const POLL_INTERVAL_MS = 100;
 
@@ -33,7 +35,10 @@ export class NoticeTable extends NoticeRows {
     super();
   }
 
-  /** The releases that other processes have requested from this writer. `answer` tells them whether that holder still had its lock. */
+  /**
+   * Reads the requests in which other processes ask this one to release a lock by force. Call `answer` to tell the requester whether the
+   * holder with that token still had its lock.
+   */
   async requests(): Promise<readonly { token: number; answer(wasHeld: boolean): Promise<void> }[]> {
     if (this.posted.size === 0) return [];
     const requested = await this.find(`${IS_NOTICE} AND id LIKE '${this.prefix}%' AND caller > 0`);
@@ -44,7 +49,8 @@ export class NoticeTable extends NoticeRows {
   }
 
   /**
-   * Asks the process whose notice has this token to release that holder. Resolves to whether it did.
+   * Asks the process that has reported this key and fencing token as troubled to release the lock by force. Resolves to whether that
+   * process did.
    *
    * @throws {LockUnavailableError} the process has not responded.
    */
@@ -79,7 +85,7 @@ export class NoticeTable extends NoticeRows {
     );
   }
 
-  /** Also deletes the notices that dead processes have left. */
+  /** Deletes these rows, and also the outdated reports of troubled locks that dead processes have left. */
   protected delete(ids: readonly string[]): Promise<unknown> {
     const { sql, table } = this.database();
     const isOver = `id IN ('${ids.join("','")}') OR taken_at < ${sql.now} - ${MAX_AGE_MS}`;
@@ -94,7 +100,7 @@ export class NoticeTable extends NoticeRows {
     const rows = await this.query(
       `SELECT id, caller FROM ${this.database().table.path} WHERE ${condition} ORDER BY id`,
     );
-    // Ids go back into statements, and any program may have written the table.
+    // Each id is stripped of special characters, because it is put into later SQL, and any program may have written the table.
     return rows.map(({ id, caller }) => ({ id: String(id).replace(/\W/g, ''), caller: Number(caller) }));
   }
 
@@ -102,7 +108,10 @@ export class NoticeTable extends NoticeRows {
     await this.query(`UPDATE ${this.database().table.path} SET caller = ${caller} WHERE id = '${id}'`);
   }
 
-  /** The first comment is for MariaDB, and the second for MySQL. Pgpool sends a text with a SET to the primary. */
+  /**
+   * Sends a statement with a short limit on its wait for a locked table. Of the two SQL comments below, the first sets that limit on
+   * MariaDB, and the second on MySQL. On PostgreSQL, the SET also makes the proxy Pgpool-II send the statement to the primary.
+   */
   private query(statement: string): Promise<StatementResult['rows']> {
     const database = this.database();
     const limit = `lock_wait_timeout = ${MAX_TABLE_WAIT_SECONDS}`;

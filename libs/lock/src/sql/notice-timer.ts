@@ -2,13 +2,19 @@ import { clearTimeout, setTimeout } from 'node:timers';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { Logger } from '../utils/logger.js';
 
-/** Milliseconds between two posts of a process. */
+/** How often a process writes its reports of troubled locks to the database, in milliseconds. */
 export const POST_INTERVAL_MS = 2_000;
 
-/** Read at load, so that the fake timers of a test don't run for ever. */
+/**
+ * The real timer functions, saved when this module loads. With a test's fake timers, the repeating timer would make `runAllTimers()` run
+ * for ever.
+ */
 const timers = { clearTimeout, setTimeout };
 
-/** Posts the notices of a process in the background, one post at a time. No failure reaches a locked call. */
+/**
+ * Regularly writes a process's notices (reports of troubled locks) in the background, one write at a time. A failed write never affects a
+ * locked call.
+ */
 export class NoticeTimer {
   isStopped = false;
   private timer: NodeJS.Timeout | undefined;
@@ -21,13 +27,19 @@ export class NoticeTimer {
     this.timer = timers.setTimeout(() => void beat().then(() => this.start(post)), POST_INTERVAL_MS).unref();
   }
 
-  /** The last notices stay, because the connection may be closed already. Readers skip them after a few seconds. */
+  /**
+   * Stops the timer. The rows that were last written are not deleted, because the connection may be closed already. Readers ignore them
+   * after a few seconds.
+   */
   stop(): void {
     this.isStopped = true;
     timers.clearTimeout(this.timer);
   }
 
-  /** The next beat tries again. Only a missing right needs a person. */
+  /**
+   * Handles a failed write. Most errors are ignored, because the timer tries again. A configuration error, such as a missing privilege,
+   * needs an operator, so it is logged once.
+   */
   private fail(error: unknown): void {
     if (this.hasWarned || !(error instanceof LockConfigurationError)) return;
     this.hasWarned = true;

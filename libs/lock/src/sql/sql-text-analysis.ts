@@ -5,25 +5,32 @@
 
 import { oncePerText } from './last-text-cache.js';
 
-/** MariaDB and MySQL quote and comment in their own way, and commit before DDL. */
+/**
+ * The SQL syntax of a database. `mysql` includes MariaDB: both have their own quotes and comments, and commit the open transaction before
+ * DDL.
+ */
 export type SqlFamily = 'postgres' | 'mysql';
 
-/** What opens a text, a quoted name or a comment. MariaDB runs a comment that begins with `!`, so only that comment's delimiters count. */
+/**
+ * Matches the start of a string, a quoted name or a comment. MySQL and MariaDB execute the content of a comment that begins with `!`. So
+ * only the delimiters of such a comment are skipped, and its content counts as SQL.
+ */
 const OPENING: Readonly<Record<SqlFamily, RegExp>> = {
   postgres: /\bE'|['"]|\$(?:[a-z_]\w*)?\$|--|\/\*/gi,
   mysql: /['"`#]|--(?=\s)|\/\*M?!\d*|\/\*|\*\//g,
 };
 
-/** Where a text, a quoted name or a comment begins and ends. */
+/** The start and end of a string, a quoted name or a comment within a piece of SQL. */
 type QuotedPart = readonly [start: number, end: number];
 
-/** The first such part from a position on. Undefined if there is none, or if it is never closed. */
+/** Finds the first string, quoted name or comment from a position on. Undefined if there is none, or if it is never closed. */
 function nextQuotedPart(sql: string, from: number, family: SqlFamily): QuotedPart | undefined {
   const opening = OPENING[family];
   opening.lastIndex = from;
   if (!opening.test(sql)) return undefined;
   const inside = opening.lastIndex;
-  // A long statement has thousands of plain texts. `exec` would make an array for each, which triples the time of the scan.
+  // Ordinary '…' strings are recognized without `exec`. A long statement has thousands of them, and the array that `exec` creates for each
+  // would triple the time of the scan.
   const isPlainText = sql[inside - 1] === "'" && sql[inside - 2] !== 'E' && sql[inside - 2] !== 'e';
   opening.lastIndex = from;
   const delimiter = isPlainText ? "'" : (opening.exec(sql)?.[0] ?? '');
@@ -46,8 +53,8 @@ export function withoutQuoted(sql: string, family: SqlFamily): string {
 }
 
 /**
- * Whether a word stands outside strings, quoted names and comments. It copies nothing, and reads no further than the first part after that
- * word.
+ * Whether a word occurs outside the strings, quoted names and comments of this SQL. For speed, this doesn't copy the SQL, and stops
+ * scanning soon after the first such occurrence.
  */
 export function hasUnquoted(sql: string, word: RegExp, family: SqlFamily): boolean {
   const parts = quotedPartsOf(sql, family);
@@ -59,7 +66,10 @@ export function hasUnquoted(sql: string, word: RegExp, family: SqlFamily): boole
   return false;
 }
 
-/** The position after the part that `delimiter` has opened just before `start`. Undefined if it is never closed. */
+/**
+ * The position after the end of the string, quoted name or comment that `delimiter` has opened just before `start`. Undefined if it is
+ * never closed.
+ */
 function endOfQuoted(sql: string, delimiter: string, start: number, family: SqlFamily): number | undefined {
   if (delimiter === "'")
     return family === 'mysql' ? afterEscaped(sql, delimiter, start) : after(sql, delimiter, start);
@@ -75,7 +85,10 @@ function after(sql: string, closing: string, start: number): number | undefined 
   return index < 0 ? undefined : index + closing.length;
 }
 
-/** For a text in which a quote doesn't count if it is doubled, or follows an odd number of backslashes. */
+/**
+ * The position after the closing quote of a string with escapes. A quote doesn't close the string if it is doubled, or follows an odd
+ * number of backslashes.
+ */
 function afterEscaped(sql: string, quote: string, start: number): number | undefined {
   for (let index = sql.indexOf(quote, start); index >= 0; index = sql.indexOf(quote, index + 1)) {
     let backslashes = 0;
@@ -88,8 +101,8 @@ function afterEscaped(sql: string, quote: string, start: number): number | undef
 }
 
 /**
- * The statements of a text, with two spaces in place of each quoted part. That leaves little of a long list of values, and no pattern
- * takes two spaces for the one between the words of `ROLLBACK TO`.
+ * Splits SQL into its statements, and replaces each string, quoted name and comment with two spaces. That makes a long list of values
+ * short. There are two spaces so that a pattern with a single space, such as `ROLLBACK TO`, doesn't match across a removed part.
  */
 export function statementsOf(sql: string, family: SqlFamily): readonly string[] {
   return SPLITTERS[family](sql);
@@ -115,7 +128,7 @@ function split(sql: string, family: SqlFamily): readonly string[] {
     .filter((statement) => statement !== '');
 }
 
-/** The word of a text that is only a COMMIT or a ROLLBACK, apart from comments that a tracer has added. */
+/** Returns 'COMMIT' or 'ROLLBACK' if the SQL consists only of that word, apart from comments that a tracing library may have added. */
 export function plainEndOf(sql: string, family: SqlFamily): 'COMMIT' | 'ROLLBACK' | undefined {
   if (sql === 'COMMIT' || sql === 'ROLLBACK') return sql;
   if (!sql.includes('COMMIT') && !sql.includes('ROLLBACK')) return undefined;
@@ -124,33 +137,47 @@ export function plainEndOf(sql: string, family: SqlFamily): 'COMMIT' | 'ROLLBACK
 }
 
 const QUERY = /^[\s(]*(?:SELECT|WITH|SHOW|EXPLAIN|DESCRIBE|VALUES|TABLE)\b/i;
-/** It looks back only after it has found the word. Otherwise V8 may look back from each space of a blanked value. */
+/**
+ * Matches a keyword that makes a query write, but not the UPDATE of `FOR UPDATE`. The lookbehind comes after the word for speed. Otherwise
+ * V8 may try it at each space that has replaced a string.
+ */
 const CHANGE = /\b(?:INTO|DELETE|MERGE|UPDATE(?<!\b(?:FOR|KEY)\s+UPDATE))\b/i;
 /** The servers' own functions that applications select without a table. None changes a row. */
 const BUILT_IN =
   String.raw`(?:pg|current|txid|utc|inet|uuid|gen_random)_[\w.]+|(?:clock|statement|transaction|unix)_timestamp|now|sysdate|` +
   'cur(?:date|time)|version|sleep|exists|generate_series|unnest|uuid(?:v[47])?|rand(?:om)?|connection_id|database|schema|user|' +
   'last_insert_id|row_count|found_rows|lastval|currval|to_regclass';
-/** `SELECT credit(7, 100)` is how PostgreSQL calls a function that writes. */
+/** Matches a SELECT that only calls a function of the application, such as `SELECT credit(7, 100)`. Such a function may write. */
 const FUNCTION_CALL = new RegExp(
   String.raw`^SELECT\s+(?:\*\s+FROM\s+)?(?!(?:${BUILT_IN})\s*\()[\w.]+\s*\((?!.*\bFROM\b)`,
   'is',
 );
 
-/** Begins as an ORM's query does, with `"Stock"."id"`, and so is no {@link FUNCTION_CALL}. */
+/**
+ * Matches the start of a query that an ORM has generated, such as `SELECT "Stock"."id", …`. Such a query can't be a {@link FUNCTION_CALL}.
+ */
 const SELECT_OF_COLUMNS = /^SELECT (["`])\w+\1(?:\.\1\w+\1)?(?:,| AS | FROM )/;
-/** Begins as most raw queries do, with `SELECT count(*) FROM` or `SELECT * FROM stock WHERE`, and so is none either. */
+/**
+ * Matches the start of most hand-written queries, such as `SELECT count(*) FROM` or `SELECT * FROM stock WHERE`. Such a query can't be a
+ * {@link FUNCTION_CALL}.
+ */
 const SELECT_FROM_TABLE = /^SELECT\s+(?:[\w(][\w\s.,*()]{0,500}?\sFROM\s|\*\s+FROM\s+[\w.]+\s+WHERE\b)/i;
 export const PLAIN_WRITE = /^\s*(?:INSERT|UPDATE|DELETE)\b/i;
 const MAY_CHANGE = /;|\/\*M?!|\b(?:INTO|DELETE|MERGE|UPDATE)\b/i;
 
-/** It is tried at each bracket, and looks back. Otherwise it would try each word of a long list of values. */
+/**
+ * Matches the opening parenthesis of a function call, and captures the function's name before it. Starting at the parenthesis is faster
+ * than trying each word of a long list of values.
+ */
 const CALL = /\((?<=(?:\b(?:SELECT|CALL)\s+(?:["`\w]+\.)?["`]?(\w+)["`]?\s+|(?<!\w)(\w+)["`]?)\()/iy;
 const NO_STORED_FUNCTION = new RegExp(
   `^(?:${BUILT_IN}|set_config|count|sum|min|max|avg|any|in|values|cast|coalesce|nullif|lower|upper|concat|distinct|(?:json|array|quote)\\w*)$`,
 );
 
-/** The names in a text that may be stored functions which it calls for their effect, in lower case. An ORM's own queries have none. */
+/**
+ * The lower-case names of the functions that this SQL calls and that may be stored functions with side effects. The result is empty for
+ * plain writes, and for the queries that an ORM generates.
+ */
 export const functionsCalledBy = oncePerText((sql): readonly string[] => {
   if (PLAIN_WRITE.test(sql) || SELECT_OF_COLUMNS.test(sql)) return [];
   const names = new Set<string>();
@@ -163,7 +190,7 @@ export const functionsCalledBy = oncePerText((sql): readonly string[] => {
 });
 
 export const isRead = oncePerText((sql): boolean => {
-  // The usual queries are decided without a copy of their text.
+  // A fast path for the most common statements, which avoids splitting and copying their SQL.
   if (PLAIN_WRITE.test(sql)) return false;
   if ((SELECT_OF_COLUMNS.test(sql) || SELECT_FROM_TABLE.test(sql)) && !MAY_CHANGE.test(sql)) return true;
   const statements = statementsOf(sql, sql.includes('`') ? 'mysql' : 'postgres');
@@ -201,12 +228,13 @@ export function mayRead(sql: string, table: string): boolean {
   return new RegExp(`(?<!\\w)${RegExp.escape(table)}(?!\\w)`, 'i').test(sql);
 }
 
-/** A word that is neither a number nor a placeholder. */
+/** Matches a word of SQL that is neither a number nor a placeholder such as `$1`. */
 const NAME = /(?<![\w$])(?!\$?\d+\b)[\w$\x80-\uffff]+/g;
 
 /**
- * The distinct names of a statement, without its values and comments. Keep this for a later {@link mayRead}, because the statements
- * of an export would fill the memory. Without a family, the values can't be told apart.
+ * Reduces a statement to its distinct words and quoted names, without its values and comments. Store this instead of the SQL for a later
+ * {@link mayRead}, because the full statements of a large export would fill the memory. If the database is unknown, values can't be
+ * recognized, so the SQL is returned unchanged.
  */
 export function namesIn(sql: string, family: SqlFamily | undefined): string {
   if (family === undefined) return sql;
@@ -216,7 +244,7 @@ export function namesIn(sql: string, family: SqlFamily | undefined): string {
   return copyOf([...names].join(' '));
 }
 
-/** In V8, a part of a string keeps the whole in memory. */
+/** Copies a substring, because in V8 a substring keeps the whole original string in memory. */
 function copyOf(part: string): string {
   return Buffer.from(part).toString();
 }
@@ -225,10 +253,13 @@ export function isSavepointStatement(sql: string): boolean {
   return /^\s*(?:SAVEPOINT|RELEASE|ROLLBACK\s+TO)\b/i.test(sql);
 }
 
-/** A text that takes the snapshot on MySQL and MariaDB, as far as its words show. */
+/** Matches SQL that may read rows. On MySQL and MariaDB, the first such statement makes a REPEATABLE READ transaction take its snapshot. */
 export const MAY_SELECT = /\b(?:SELECT|CALL)\b/i;
 
-/** A savepoint, or a setting or DO without a function or subquery, on MySQL or MariaDB. A tracer's comment may come first. */
+/**
+ * Whether a statement of MySQL or MariaDB certainly reads no table: it is a savepoint statement, or a SET or DO without a function or
+ * subquery. Leading comments, as a tracing library adds them, are ignored.
+ */
 export function readsNothing(sql: string): boolean {
   return (
     /^\s*(?:SAVEPOINT|RELEASE|ROLLBACK|DO|SET(?!\s+STATEMENT))\b/i.test(afterComments(sql)) &&
@@ -236,7 +267,7 @@ export function readsNothing(sql: string): boolean {
   );
 }
 
-/** A text of MySQL or MariaDB without the comments at its start. One that the server runs stays. */
+/** Removes the leading comments from SQL for MySQL or MariaDB. A `/*!` comment stays, because the server executes its content. */
 function afterComments(sql: string): string {
   const parts = quotedPartsOf(sql, 'mysql');
   let rest = sql;
@@ -266,17 +297,21 @@ const ENDING: Readonly<Record<SqlFamily, RegExp>> = {
   ),
 };
 
-/** Whether a text is surely a single SELECT, INSERT, UPDATE or DELETE. That spares most texts a closer reading. */
+/** Whether this SQL is certainly a single SELECT, INSERT, UPDATE or DELETE. This quick test saves parsing most statements. */
 export function isOneQuery(sql: string): boolean {
   return /^(?:SELECT|INSERT|UPDATE|DELETE)\b/i.test(sql) && !sql.includes(';');
 }
 
-/** The first word of a statement that would end the open transaction, or begin another. */
+/**
+ * Looks for a statement that would end the open transaction or begin another, such as COMMIT, or TRUNCATE on MySQL. Returns the first word
+ * of that statement.
+ */
 export function endingStatementOf(sql: string, family: SqlFamily): string | undefined {
   if (isOneQuery(sql)) return undefined;
   const [, , prepared] = /^\s*(?:EXECUTE\s+IMMEDIATE|PREPARE\s+\S+\s+FROM)\s+(['"])(.*)\1/is.exec(sql) ?? [];
   const statements = statementsOf(prepared ?? sql, family);
-  // The body of such a function ends with END.
+  // In `CREATE FUNCTION … BEGIN ATOMIC …; END`, the END closes the function's body. It must not be taken for PostgreSQL's synonym of
+  // COMMIT.
   const hasBody = statements.some((each) => /\bBEGIN\s+ATOMIC\b/i.test(each));
   return statements
     .map((each) => ENDING[family].exec(each)?.slice(1).join('').toUpperCase())

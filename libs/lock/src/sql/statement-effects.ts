@@ -15,8 +15,8 @@ export function onlyReads(statement: Statement): boolean {
 }
 
 /**
- * The one place that decides whether a statement writes. `maybe` is a SELECT that is there for its function, as `SELECT sell()` and `SELECT
- * md5('a')` are.
+ * Decides whether a statement writes rows. The result is `maybe` for a SELECT that only calls a function, because the SQL doesn't show
+ * whether the function writes: `SELECT sell()` may, and `SELECT md5('a')` doesn't.
  */
 export function effectOf(statement: Statement, family?: SqlFamily): 'none' | 'maybe' | 'rows' {
   if (onlyReads(statement)) return 'none';
@@ -29,14 +29,14 @@ export function effectOf(statement: Statement, family?: SqlFamily): 'none' | 'ma
 
 const SELECT = /^[\s(]*SELECT\b|^WITH\b(?![^]*\b(?:INSERT|UPDATE|DELETE|MERGE)\b)/i;
 
-/** How the statements begin that control a transaction, a cursor or the session. */
+/** Matches the statements that change no rows, because they only control a transaction, a cursor or the session. */
 const NO_ROWS = new RegExp(
   String.raw`^(?:BEGIN|START|COMMIT|ROLLBACK|SAVEPOINT|RELEASE|DECLARE|FETCH|CLOSE|SHOW|EXPLAIN(?![^]*\bANALYZE\b)|` +
     String.raw`SET|RESET|DISCARD|USE|(?:UN)?LISTEN|UNLOCK|SELECT\s+(?:pg_catalog\.)?set_config|(?:SELECT|DO)\s+(?:GET|RELEASE)_\w*LOCKS?)\b`,
   'i',
 );
 
-/** The tables of a write, in lower case. Undefined stands for unknown ones. */
+/** The tables that a statement writes, in lower case. An undefined element means that the statement may write any table. */
 export function tablesWrittenBy(statement: Statement): readonly (string | undefined)[] {
   if (typeof statement === 'string') return [tableWrittenBy(statement)];
   return statement.writes === 'unknown' ? [undefined] : statement.writes.map((name) => name.toLowerCase());

@@ -3,7 +3,7 @@
  * statements, so that a dialect can describe both without owning a connection.
  */
 
-/** One text, or a script where the server can't do the job in one round trip. */
+/** SQL to send: either one string, or a function that sends several statements, if the database can't do the job in one round trip. */
 export type Statements = string | Script;
 
 /** Sends statements one by one on one connection, and resolves to the results that its caller reads. */
@@ -11,14 +11,19 @@ export type Script = (session: ScriptSession) => Promise<readonly StatementResul
 
 /** What a script can do with its connection. */
 export interface ScriptSession {
-  /** By which other connections find this one: see `admin-statements.ts`. Absent if none of them cancels its statements. */
+  /**
+   * The connection's random id, by which other connections find its session in the server (see `admin-statements.ts`). Absent if no other
+   * connection ever cancels its statements.
+   */
   readonly tag?: string;
   /**
-   * @param cancelAfter - milliseconds after which another connection ends the statement, if it waits for a lock. For waits that
-   *   the server can limit only in whole seconds. A session that can't cancel leaves it at that limit.
+   * Sends one statement on the script's connection.
+   *
+   * @param cancelAfter - milliseconds after which another connection cancels the statement, if it still waits for a lock. This is for waits
+   *   that the server can limit only in whole seconds. If the session has no way to cancel, only the server's limit applies.
    */
   run(statement: string, cancelAfter?: number): Promise<readonly StatementResult[]>;
-  /** Runs statements that wait for no lock on another connection. */
+  /** Runs statements on a second connection, outside this connection's transaction. They must not wait for a lock. */
   runAside(statements: Statements): Promise<readonly StatementResult[]>;
 }
 

@@ -5,7 +5,10 @@
 import { rowsOf } from './response-rows.js';
 import { mayRead, type SqlFamily } from './sql-text-analysis.js';
 
-/** PostgreSQL lets only volatile functions write, and numbers its own below 16384. MySQL doesn't enforce what a function declares. */
+/**
+ * The query for the application's stored functions that may write. On PostgreSQL, only volatile functions can write, and the built-in ones
+ * have an oid below 16384. On MySQL every function counts, because the server doesn't enforce a declaration such as `READS SQL DATA`.
+ */
 const FUNCTIONS_QUERY: Readonly<Record<SqlFamily, string>> = {
   postgres: `SELECT DISTINCT proname::text AS name FROM pg_proc
     WHERE oid >= 16384 AND provolatile = 'v' AND prorettype <> 'trigger'::regtype`,

@@ -1,10 +1,11 @@
 /**
- * Deletes the rows that `typeormLock()` has left in the lock table, because `checkFence` throws for their keys under any other strategy.
+ * Deletes the rows that `typeormLock()` has left in the lock table. That is needed after a switch to another strategy, because `checkFence`
+ * throws for a key whose row belongs to `typeormLock()`. The deletion is safe while applications run:
  *
- * - **No token falls.** `typeormLock()` draws its tokens from the sequence, and never reads the row's.
- * - **No stale holder gets in.** A row never changes its `fenced_by`, and no fenced call has run on a row of `typeormLock()`.
- * - **No lock ends.** A row stays while it has a holder, a `holdAtLeast` or a claimed tick.
- * - **No statement waits for a row.** Each looks at one page of the primary key, and commits by itself.
+ * - **Fencing tokens keep rising.** `typeormLock()` takes its tokens from the sequence, and never reads the token in the row.
+ * - **No stale holder can commit.** A row never changes its `fenced_by`, so no other strategy has relied on the token of a deleted row.
+ * - **No lock is released.** A row is kept while it has a holder or a `holdAtLeast`, or marks a scheduled job's run as claimed.
+ * - **No statement waits for a row.** Each statement handles one page of the primary key, and commits by itself.
  */
 import { resourceOf } from '../contracts/keys/lock-key.js';
 import { storedForms } from '../contracts/keys/stored-key.js';
@@ -21,45 +22,57 @@ export type RunStatement = (statement: string) => Promise<{
   readonly count: number;
 }>;
 
-/** Which rows count. All of them if both are absent. */
+/**
+ * Limits the cleanup to one key, or to one resource such as `stock` for the keys `stock:…`. If both are absent, all rows of `typeormLock()`
+ * are included.
+ */
 export interface RowChoice {
   readonly key?: string | undefined;
   readonly resource?: string | undefined;
 }
 
-/** The rows that were not deleted, by the reason. */
+/** How many rows were not deleted, for each reason. */
 export interface RowsLeft {
-  /** A running call of `typeormLock()` has the lock. */
+  /** The number of rows that were kept because a running call of `typeormLock()` holds their lock. */
   locked: number;
-  /** Its `holdAtLeast` lasts. */
+  /** The number of rows that were kept because their `holdAtLeast` has not ended. */
   heldAtLeast: number;
-  /** It is the claim of a tick that lasts. No fenced call uses such a key. */
+  /**
+   * The number of rows that were kept because they still mark a scheduled job's run as claimed. They do no harm, because no transaction
+   * writes a fencing token for such a key.
+   */
   ticks: number;
 }
 
 interface Row {
   readonly id: string;
-  /** Undefined for the row of another strategy. */
+  /** The lock's name. Undefined if the row doesn't belong to `typeormLock()`. */
   readonly name: string | undefined;
-  /** Milliseconds until its `holdAtLeast` ends. */
+  /** Milliseconds until the lock's `holdAtLeast` ends. */
   readonly rest: number;
 }
 
-/** Keeps a statement below 16 KB, from which RDS Proxy pins its connection. */
+/**
+ * The most rows that one statement handles. This keeps the statement below 16 KB. After a longer statement, RDS Proxy stops sharing the
+ * connection with other clients.
+ */
 const ROWS_PER_PAGE = 200;
 
 /**
- * The rows whose tokens can't be compared with those of other strategies. On MySQL and MariaDB, `typeormLock()` leaves one for every key
- * that it has locked, and on PostgreSQL for each key with `holdAtLeast`.
+ * The SQL condition for the rows of `typeormLock()`, whose tokens can't be compared with those of other strategies. On MySQL and MariaDB,
+ * `typeormLock()` leaves a row for every key that it has locked. On PostgreSQL, it leaves one for each key with `holdAtLeast`.
  */
 const IS_TYPEORMS = "fenced_by = 'sequence'";
 
-/** PostgreSQL's code, and that of MySQL and MariaDB. */
+/** The error codes for an unknown column: first PostgreSQL's, then that of MySQL and MariaDB. */
 const NO_SUCH_COLUMN = [42703, 1054];
 
-/** The rows of `typeormLock()` in one table. It needs a connection of its own, because it changes settings of the session. */
+/**
+ * Counts and deletes the rows of `typeormLock()` in one lock table. It needs a connection of its own, because it changes settings of the
+ * session.
+ */
 export class TypeormRows {
-  /** These three tell what {@link clear} has done, also after it has failed. */
+  /** How many rows {@link clear} has deleted. Like `left` and `longestHold`, this is also valid after `clear` has failed midway. */
   deleted = 0;
   readonly left: RowsLeft = { locked: 0, heldAtLeast: 0, ticks: 0 };
   /** Milliseconds until the last `holdAtLeast` ends. */
@@ -73,18 +86,19 @@ export class TypeormRows {
     private readonly run: RunStatement,
   ) {}
 
-  /** Comes first. Fails if the table is missing or may not be read. */
+  /** Checks the table and sets up the session. Call this before the other methods. It fails if the table is missing or may not be read. */
   async prepare(): Promise<void> {
     const { sql, table, run } = this;
     await run(`SELECT held_until FROM ${table.path} WHERE 1 = 0`).catch((error: unknown) => {
       if (!NO_SUCH_COLUMN.some((code) => hasCode(error, code))) throw error;
-      // The table of `clsTransactions()` may lack the column.
+      // A table that was created only for `clsTransactions()` may lack the column `held_until`. The statements then use 0 in its place.
       this.heldUntil = '0';
     });
     if (sql.family === 'postgres') return;
-    // A DELETE with an alias needs a current database.
+    // The database is selected, because MySQL and MariaDB reject a DELETE with a table alias if the session has no current database.
     if (table.schema !== undefined) await run(`USE ${sql.quote(table.schema)}`);
-    // The first holder of a key may insert the row in its open transaction. This level sees that row, and locks no gaps.
+    // The first holder of a key may have inserted the key's row in a transaction that is still open. READ UNCOMMITTED sees that row, and
+    // takes no gap locks.
     await run('SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED');
   }
 
@@ -104,7 +118,8 @@ export class TypeormRows {
       this.deleted += count;
       if (count === rows.length) continue;
       for (const row of await this.read(`${chosen} AND ${IS_TYPEORMS}`)) {
-        // A hold that has ended since the DELETE is no sign of a running holder.
+        // The row's `holdAtLeast` may have ended since the DELETE skipped it. So the earlier read is consulted too, or the row would be
+        // reported as locked by a running call.
         this.leave(
           row,
           rows.some(({ id, rest }) => id === row.id && rest > 0),
@@ -122,10 +137,13 @@ export class TypeormRows {
     }
   }
 
-  /** The chosen rows of each page that has some. */
+  /**
+   * Reads the table page by page, and yields the rows of `typeormLock()` that match the chosen key or resource. Pages without a match are
+   * skipped.
+   */
   private async *pages(): AsyncGenerator<readonly Row[]> {
     const { key, resource } = this.choice;
-    // Compared here, because a collation may ignore case and accents.
+    // The resource (the first segment of a key) is compared in JavaScript and not in SQL, because a collation may ignore case and accents.
     const resources = resource === undefined ? undefined : [resource, asciiName(resource)];
     const isChosen = ({ name }: Row): boolean =>
       name !== undefined && (resources?.includes(resourceOf(name)) ?? true);
@@ -146,7 +164,7 @@ export class TypeormRows {
 
   private async read(condition: string): Promise<readonly Row[]> {
     const { sql, table } = this;
-    // In hexadecimal digits, which every connection reads alike.
+    // The name is selected as hexadecimal UTF-8, so that the connection's character set can't change it.
     const hex =
       sql.family === 'postgres'
         ? "encode(convert_to(name, 'UTF8'), 'hex')"
@@ -160,14 +178,18 @@ export class TypeormRows {
     }));
   }
 
-  /** Ids go back into statements, and any program may have written the table. */
+  /** Quotes an id from the table for use in later SQL. Unusual ids are escaped, because any program may have written the table. */
   private literal(id: string): string {
     if (/^\w+$/.test(id)) return `'${id}'`;
     return this.sql.family === 'postgres' ? postgresLiteral(id) : mysqlLiteral(id);
   }
 }
 
-/** On PostgreSQL, a holder has an advisory lock instead of the row. Its key is the id's start, since version 3 mixed with the table. */
+/**
+ * An SQL condition for the rows whose lock no call holds on PostgreSQL, where a holder has an advisory lock and doesn't lock the row. The
+ * advisory key is the first 64 bits of the row's id. Since version 3 of the lock table's schema, those bits are XORed with the table's oid,
+ * so both forms are checked.
+ */
 function hasNoHolder(table: LockTable): string {
   const key = '(classid::bigint << 32 | objid::bigint)';
   return `left(id, 16) NOT IN (SELECT lpad(to_hex(unnest(ARRAY[${key}, ${keyOfTable(table, key)}])), 16, '0') FROM pg_locks

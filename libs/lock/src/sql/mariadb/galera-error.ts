@@ -4,8 +4,9 @@ import { errorText, hasCode } from '../database-errors.js';
 const NOT_SUPPORTED_YET = 1235;
 
 /**
- * Rewords the error with which Galera refuses the sequence of the lock table. The statement must keep failing, because calls on two
- * writers would lose updates. Returns all other errors as they are.
+ * Replaces the error with which a Galera cluster rejects the lock table's sequence by one that explains why Galera is not supported. The
+ * installation must still fail, because calls on two writable nodes could hold the same lock and lose updates. Other errors are returned
+ * unchanged.
  */
 export function explainGalera(error: unknown): unknown {
   if (!hasCode(error, NOT_SUPPORTED_YET) || !errorText(error).includes('Galera')) return error;

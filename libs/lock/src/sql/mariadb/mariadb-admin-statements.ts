@@ -7,7 +7,7 @@ import { holderLock } from './mariadb-routines.js';
 import { selectKept, selectSessions } from '../mysql-family/mysql-family-dialect.js';
 import type { AdminStatements } from '../admin-statements.js';
 
-/** The pattern of a statement that waits for a lock or its row. */
+/** The LIKE pattern that finds, in the process list, a statement that waits for a lock of this library or for an entity's row. */
 const WAITING = '%distributed_lock%FOR UPDATE%';
 
 /** The statements that inspect or end the locks and sessions of other connections on MariaDB. */
@@ -32,7 +32,8 @@ export class MariadbAdminStatements implements AdminStatements {
     return compound([
       `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
       `IF holder IS NOT NULL THEN KILL CONNECTION holder; SELECT TRUE AS ended, holder AS session; END IF`,
-      // The holder's own lock on the row ends only with its transaction.
+      // Ends the lock's `holdAtLeast` after the KILL, because the holder keeps that row of the lock table locked until its transaction
+      // ends.
       `FOR kept IN (${selectKept(this.table, id)}) DO
         UPDATE ${path} SET held_until = 0 WHERE id = kept.id; SELECT TRUE AS ended; END FOR`,
     ]);
@@ -54,7 +55,8 @@ export class MariadbAdminStatements implements AdminStatements {
     ]);
   }
 
-  // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
+  // The query also checks the server's uptime, because a server that has restarted since the transaction began gives the same session ids
+  // to other clients. The uptime is in whole seconds.
   lookAtWork(session: number, age: number): string {
     return `SELECT 1 AS works FROM information_schema.PROCESSLIST p, information_schema.GLOBAL_STATUS u
       WHERE p.ID = ${session} AND p.COMMAND NOT IN ('Sleep', 'Killed')

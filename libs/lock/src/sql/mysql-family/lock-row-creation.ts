@@ -1,12 +1,15 @@
 /**
- * The first lock of a key creates its row. Sessions that wait in an INSERT for an uncommitted row deadlock when that is rolled back,
- * and the server then rolls back their transactions. An open transaction can't be tried again, so it avoids that wait in two ways:
+ * Creates a key's row in the lock table, when the key is locked for the first time.
  *
- * 1. An application's transaction lets another connection create and commit the row.
- * 2. If a holder has inserted it already, one session at a time waits in the INSERT. The others wait for a named lock.
+ * If several sessions wait in an INSERT for the same uncommitted row, they deadlock when that row is rolled back, and the server rolls back
+ * their transactions. The library can't retry a transaction that was already open before the lock, so it avoids that wait in two ways:
  *
- * MariaDB looks for deadlocks among row locks and among named locks, but not across both. So if a transaction in a deadlock waits for that
- * named lock, behind a third one, the deadlock lasts until a `waitTime` ends.
+ * - For a transaction that the application has begun, a second connection creates and commits the row.
+ * - If a holder has already inserted the row, only one session at a time waits in the INSERT. The others wait for a named lock
+ *   (`GET_LOCK`).
+ *
+ * MariaDB detects deadlocks among row locks and among named locks, but not across both kinds. So if a deadlock includes a transaction that
+ * waits for that named lock, behind a third transaction, the deadlock lasts until a `waitTime` ends.
  */
 import type { LockIdentity, LockTable } from '../lock-table.js';
 import { hasRows, type Script, type ScriptSession } from '../statement-script.js';
@@ -23,20 +26,22 @@ export async function createRowAside(
   { id, name }: LockIdentity,
   withoutWait: (insert: string) => Script,
 ): Promise<boolean> {
-  // This session shows no tag, so MySQL itself must end a wait for the table when `runAside` has given up. MariaDB needs no hint.
+  // The hint makes MySQL end a wait for a locked table after five seconds. The library can't cancel this query when `runAside` has given
+  // up, because it can't look up the second connection's session. MariaDB needs no hint.
   const select = `SELECT /*+ SET_VAR(lock_wait_timeout = 5) */ 1 AS found FROM ${path} WHERE id = '${id}'`;
   const insert = `INSERT IGNORE INTO ${path} (id, name, token, fenced_by, taken_at)
     VALUES ('${id}', ${literal(name)}, 0, 'sequence', ${NOW})`;
   const create: Script = async (aside) => {
     const found = await aside.run(select);
     if (hasRows(found)) return found;
-    // Both fail if another session has inserted it. That one may have committed since.
+    // The locking read and the INSERT both fail if another session has just inserted the row. The error is ignored and the row is read
+    // again, because that session may have committed by now.
     await aside
       .run(`${select} FOR UPDATE NOWAIT`)
       .then(() => withoutWait(insert)(aside))
       .catch(() => undefined);
     return aside.run(select);
   };
-  // The server may allow no further connection.
+  // Any failure counts as "not created", because the server may allow no second connection. The caller then inserts the row itself.
   return session.runAside(create).then(hasRows, () => false);
 }

@@ -3,12 +3,12 @@ import { hasCode } from '../database-errors.js';
 import { quotedPartsOf, statementsOf, withoutQuoted } from '../sql-text-analysis.js';
 import { literal, quote } from './mysql-family.js';
 
-/** A SELECT that reads tables without locking them. Positions are those in the whole text. */
+/** A SELECT that reads tables without locking them. Its positions are offsets in the whole SQL string. */
 interface Select {
   readonly start: number;
   end: number;
   isBeforeUnion: boolean;
-  /** Its pieces outside all parentheses, from and to. */
+  /** The start and end of each stretch of this SELECT that is not inside further parentheses. */
   readonly pieces: (readonly [number, number])[];
 }
 
@@ -17,7 +17,10 @@ type Clauses = ReadonlyMap<Select, string>;
 
 const SHARE_MODE = 'LOCK IN SHARE MODE';
 
-/** The same statements, with a locking clause in each SELECT: also in the subqueries of `exists()`, and in each part of a union. */
+/**
+ * Adds `LOCK IN SHARE MODE` to each SELECT of this SQL, so that it reads the newest rows instead of the transaction's snapshot. That
+ * includes subqueries, as in TypeORM's `exists()`, and each part of a UNION.
+ */
 export function withCurrentRows(sql: string): string {
   return withClauses(sql, inShareMode(selectsOf(sql)));
 }
@@ -28,10 +31,11 @@ export function rejectsLockingClause(error: unknown): boolean {
 }
 
 /**
- * {@link withCurrentRows} for a query that MySQL may reject so. The server decides: it prepares variants of the text, and runs none.
- * A SELECT that it can't lock as a whole locks each table that it can, by `FOR SHARE OF`.
+ * Like {@link withCurrentRows}, for a query in which MySQL may reject a locking clause, as it does for `information_schema`. This finds the
+ * clauses that the server accepts by preparing variants of the query, without running any. If a SELECT can't be locked as a whole, it gets
+ * `FOR SHARE OF` with those of its tables that can be locked.
  *
- * @returns undefined for several statements, because the server prepares only one.
+ * @returns undefined if the SQL has several statements, because the server can prepare only one.
  */
 export async function withAcceptedLocks(
   sql: string,
@@ -40,7 +44,8 @@ export async function withAcceptedLocks(
   if (statementsOf(sql, 'mysql').length !== 1) return undefined;
   const accepts = async (clauses: Clauses): Promise<boolean> => {
     await send(`SET @distributed_lock_read = ${literal(withClauses(sql, clauses))}`);
-    // Any other error is the query's own, and it will fail with that.
+    // Only an error about the locking clause counts as a rejection. Any other error is a mistake in the query itself, and is thrown when
+    // the query runs.
     return send('PREPARE distributed_lock_read FROM @distributed_lock_read').then(
       () => send('DEALLOCATE PREPARE distributed_lock_read').then(() => true),
       (error: unknown) => !rejectsLockingClause(error),
@@ -82,7 +87,7 @@ function withClauses(sql: string, clauses: Clauses): string {
 function selectsOf(sql: string): readonly Select[] {
   const bare = withoutQuoted(sql, 'mysql');
   const selects: Select[] = [];
-  /** The SELECT inside the innermost parentheses. */
+  /** The SELECT that the scan is currently in, within the innermost open parentheses. */
   let select: Select | undefined;
   const around: (Select | undefined)[] = [];
   let isQuery = IS_QUERY.test(bare);
@@ -109,11 +114,17 @@ function selectsOf(sql: string): readonly Select[] {
   return selects;
 }
 
-/** The subqueries of other statements read the newest rows anyway. */
+/**
+ * Matches a statement that begins with SELECT or WITH. Only those get locking clauses, because the subqueries of a write read the newest
+ * rows anyway.
+ */
 const IS_QUERY = /^[\s(]*(?:SELECT|WITH)\b/i;
 const LOCKS = /\b(?:FOR\s+(?:UPDATE|SHARE)|LOCK\s+IN)\b/i;
 
-/** All that may name a table of a SELECT: its words, and its quoted names. Joins may stand in parentheses, so those count too. */
+/**
+ * All words and quoted names after the FROM of a SELECT, as candidates for the names of its tables. Words in parentheses are included,
+ * because a JOIN may be in parentheses.
+ */
 function wordsOf(sql: string, { start, end }: Select): ReadonlySet<string> {
   const text = sql.slice(start, end);
   const from = text.slice(withoutQuoted(text, 'mysql').search(/\bFROM\b/i));

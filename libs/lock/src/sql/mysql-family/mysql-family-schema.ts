@@ -18,8 +18,8 @@ export function hasColumn(table: LockTable, condition: string): string {
 }
 
 /**
- * The change that makes the column `name` utf8mb4, and when it is needed. A table that an ORM has created has the character set of its
- * database.
+ * The ALTER TABLE that converts the column `name` to utf8mb4, and the SQL condition under which it is needed. A lock table that an ORM has
+ * created has its database's default character set, which may not store every key.
  */
 export function widenNames(table: LockTable): readonly [condition: string, statement: string] {
   return [
@@ -36,7 +36,10 @@ export function accountOf(user: string): string {
     .join('@');
 }
 
-/** A literal for people to review, unless the server's mode decides what its backslashes mean. */
+/**
+ * Quotes a string so that people can read it in a migration script. A string with a backslash is written in hexadecimal instead, because
+ * the meaning of a backslash depends on the server's `sql_mode`.
+ */
 export function readableLiteral(text: string): string {
   return text.includes('\\') ? literal(text) : `'${text.replaceAll("'", "''")}'`;
 }

@@ -18,7 +18,10 @@ export class MysqlJobTable extends JobTable {
     return [`GRANT SELECT, INSERT, UPDATE, DELETE ON ${this.path} TO ${accountOf(user)}`];
   }
 
-  /** `ON DUPLICATE KEY` would count the row that it has found. */
+  /**
+   * Uses INSERT IGNORE, because the caller reads the number of affected rows to learn whether the row is new. `ON DUPLICATE KEY UPDATE`
+   * would also count an existing row.
+   */
   protected insertUnlessPresent(columnsAndValues: string): string {
     return `INSERT IGNORE INTO ${this.path} ${columnsAndValues}`;
   }

@@ -4,21 +4,26 @@ import { accountOf } from './mysql-family-schema.js';
 import { LeaseTable, listOf, type RowTake } from '../lease-table.js';
 import { overwritingNotices } from '../notice-rows.js';
 
-/** Returns the `home` of the table: the connection's database. */
+/** A query for the database in which the lease table belongs, which is the connection's current database. */
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 
 /**
- * A SQL expression that has all bits set, or fails with {@link OUT_OF_RANGE} under `read_only`. That setting doesn't stop an
- * administrator's account, whose locks on a replica or a former primary would exclude no other process. The setting can't change while a
- * statement writes.
+ * An SQL expression that makes a statement fail with {@link OUT_OF_RANGE} if the server is `read_only`. Otherwise its value has all bits
+ * set, so it changes nothing in an AND or `&`.
  *
- * The driver looks for this text. No value can contain it, because the tables encode quotes.
+ * `read_only` itself doesn't stop an administrator's account. Such an account could take locks on a replica or a former primary, where they
+ * would exclude no other process. The check is reliable, because the setting can't change while a statement writes.
+ *
+ * The mysql2 adapter searches each statement for this text. No key can contain the text, because quotes in stored values are encoded.
  */
 export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 
 export const OUT_OF_RANGE = 1690;
 
-/** The frequent statements contain {@link IS_WRITABLE}, which is faster than a check beside them. */
+/**
+ * The SQL for the lease table on MySQL and MariaDB. The frequent statements check for a read-only server themselves ({@link IS_WRITABLE}),
+ * which is faster than a separate query.
+ */
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
   protected readonly unlessPresent: string = 'ON DUPLICATE KEY UPDATE id = id';
@@ -28,7 +33,10 @@ export class MysqlLeaseTable extends LeaseTable {
     super(schema, quote);
   }
 
-  /** `lower()` works with this collation, unlike with binary columns. */
+  /**
+   * The text columns have the collation `ascii_bin`, and are not binary, because the search for keys needs `lower()`, which has no effect
+   * on binary columns.
+   */
   create(): string {
     return `CREATE TABLE IF NOT EXISTS ${this.path} ${this.definition('COLLATE ascii_bin')} ENGINE = InnoDB`;
   }
@@ -38,8 +46,11 @@ export class MysqlLeaseTable extends LeaseTable {
   }
 
   /**
-   * Returns no rows. For a single take, the statement's insert id is the token, or 0 if the lock was not free. Each assignment sees
-   * those before it. `VALUES()` is deprecated in MySQL, but MariaDB has nothing else.
+   * A statement that takes those of these locks that are free. It returns no rows. For a single lock, the statement's insert id is the
+   * fencing token, or 0 if the lock was not free.
+   *
+   * The order of the assignments matters, because each one sees the values of those before it. `VALUES()` is deprecated in MySQL, but
+   * MariaDB has no replacement.
    */
   take(takes: readonly RowTake[]): string {
     const isOwn = 'owner = VALUES(owner)';

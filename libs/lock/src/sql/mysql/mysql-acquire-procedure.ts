@@ -1,6 +1,6 @@
 /**
- * The stored procedure of schema version 5 on MySQL. It begins a transaction, waits for a lock and locks the entity's row in one round
- * trip.
+ * An optional stored procedure on MySQL, which version 5 of the lock table's schema adds. It begins a transaction, waits for a lock and
+ * locks the entity's row in one round trip.
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
@@ -20,7 +20,10 @@ import { WAITING_COMMENT } from './mysql.js';
 
 const TOO_MANY_PREPARED = 1461;
 
-/** Runs the text in the variable, unless the server allows no further prepared statement. */
+/**
+ * A block of the procedure that prepares and runs the SQL in the session variable `@distributed_lock_query`. It does nothing if the server
+ * has reached its limit of prepared statements.
+ */
 const EXECUTE = `BEGIN
           DECLARE EXIT HANDLER FOR ${TOO_MANY_PREPARED} BEGIN END;
           PREPARE ${QUERY} FROM @${QUERY};
@@ -33,7 +36,10 @@ const ACQUIRE_PARAMETERS = `lock_id varchar(64) CHARACTER SET ascii,
       patience int, row_query mediumtext CHARACTER SET utf8mb4, own_mode varchar(1024) CHARACTER SET ascii,
       own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii`;
 
-/** Declares the variables, and commits and begins as `way` says. */
+/**
+ * The start of the procedure. It declares the variables, and begins a transaction unless the parameter `way` says that one is open. In the
+ * mode `commit and try`, it first commits the previous transaction.
+ */
 const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       DECLARE held, taken BIGINT;
       DECLARE was_open INT DEFAULT TRUE;
@@ -48,9 +54,10 @@ const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       END IF`;
 
 /**
- * Locks the row of `lock_id`, and sets `taken` above 0 if the call may have the lock.
+ * The part of the procedure that locks the key's row in the lock table. It sets the variable `taken` above 0 if the call has got the lock.
  *
- * The wait is a prepared statement, because only then the list of processes shows which lock a session waits for.
+ * The waiting SELECT is a prepared statement with the lock's id in its text. Only then does the process list show which lock a session
+ * waits for.
  */
 function waitForOwnRow(table: LockTable): string {
   const read = `SELECT IF(caller = new_caller, 0, held_until) INTO held FROM ${table.path} WHERE id = lock_id`;
@@ -67,20 +74,26 @@ function waitForOwnRow(table: LockTable): string {
 }
 
 /**
- * Stands for NULL as the `way` of {@link acquireV5Procedure}. No comparison with NULL is true, so the procedure then neither begins,
- * commits nor creates a row. It only waits for an existing one, and the open transaction keeps its other locks.
+ * The mode in which {@link acquireV5Procedure} only waits for a key's existing row, so that an open transaction keeps its other locks. It
+ * is sent as NULL in the parameter `way`. No comparison with NULL is true, so the procedure skips all branches that begin, commit or
+ * insert.
  */
 export const ONLY_WAIT = 'only wait';
 
-/** The settings that {@link acquireV5Procedure} takes. A procedure would read a text with those of its creator. */
+/**
+ * The arguments that pass the session's SQL mode, character set and collation to {@link acquireV5Procedure}. Without them, the procedure
+ * would parse the query for the entity's row with the settings of the session that created the procedure.
+ */
 export const OWN_SETTINGS_V5 = '@@sql_mode, @@character_set_connection, @@collation_connection';
 
 /**
- * Begins a transaction, shows the connection's tag, waits for a lock, and draws its token. With the lock it
- * runs `row_query`, which locks and reads an entity's row, with the rights of its caller.
+ * The stored procedure that begins a transaction, waits for a lock and issues its fencing token. It also takes the named lock `tag_lock`,
+ * by which other connections find this session. Once it has the lock, it runs `row_query` with the caller's privileges, which locks and
+ * reads an entity's row.
  *
- * It leaves `character_set_client` alone, which is that of its creator. The server encodes the text in `own_characters`, and decodes
- * it with that setting. So the procedure leaves the row to its caller if these differ, and the text isn't ASCII.
+ * Inside a procedure, `character_set_client` is that of the session that created the procedure, and this procedure doesn't change it. The
+ * server encodes `row_query` in the caller's character set (`own_characters`), but decodes it with `character_set_client`. So if the two
+ * differ and the query isn't ASCII, the procedure skips the query, and the caller sends it.
  */
 export function acquireV5Procedure(table: LockTable): string {
   const isReadable = `LENGTH(row_query) = CHAR_LENGTH(row_query) OR own_characters = @@character_set_client`;

@@ -31,7 +31,8 @@ export class MysqlAdminStatements implements AdminStatements {
     const endHolder: Script = async (session) => {
       const found = await session.run(`SELECT ${this.holderOf(id)} AS session`);
       const holder = Number(valueOf(found, 'session') ?? 0);
-      // By now the session may have released the lock, and do other work.
+      // The KILL checks again that this session is the holder, because the session may have released the lock by now and be doing other
+      // work.
       const kill = `KILL CONNECTION IF(${this.holderOf(id)} = ${holder}, ${holder}, 0)`;
       return holder === 0 ? [] : session.run(kill).then(() => found, ignoreEnded);
     };
@@ -52,7 +53,8 @@ export class MysqlAdminStatements implements AdminStatements {
     return ifFound(`SELECT 1 AS found FROM DUAL WHERE ${orphan} > 0`, `KILL CONNECTION ${orphan}`);
   }
 
-  // A server that was restarted since gives the same numbers to others. It counts its uptime in whole seconds.
+  // The query also checks the server's uptime, because a server that has restarted since the transaction began gives the same session ids
+  // to other clients. The uptime is in whole seconds.
   lookAtWork(session: number, age: number): string {
     const uptime =
       "SELECT VARIABLE_VALUE FROM performance_schema.global_status WHERE VARIABLE_NAME = 'Uptime'";
@@ -72,7 +74,10 @@ export class MysqlAdminStatements implements AdminStatements {
   }
 }
 
-/** The pattern of a waiting statement. With a wildcard inside, it doesn't match the statements that look for it. */
+/**
+ * The LIKE pattern that finds statements which wait for a lock in the process list. One space is replaced by the wildcard `_`, so that the
+ * searching statements, which contain this pattern, don't match it themselves.
+ */
 const WAITING = `%${WAITING_COMMENT.replace(' ', '_')}%`;
 
 function cancelIf(tag: string, condition: string): Script {

@@ -1,14 +1,16 @@
 /**
- * The stored procedure of schema version 4 on MySQL, which writes a fence, and the parts that the procedure of version 5 shares with it.
- * Each procedure does in one round trip what takes several with those of version 3, and locks the same rows in the same order. Whatever it
- * leaves undone, the caller does as with version 3.
+ * An optional stored procedure on MySQL that writes a fencing token. Version 4 of the lock table's schema adds it. This file also has the
+ * SQL that it shares with the other optional procedure, in `mysql-acquire-procedure.ts`.
+ *
+ * Both do in one round trip what otherwise takes several, and lock the same rows in the same order. Whatever they leave undone, the caller
+ * does with the basic statements.
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
 import { grantResultOf, BEGIN, limitSilence } from './mysql-routines.js';
 import { LOCK_NOWAIT, WAITING_COMMENT } from './mysql.js';
 
-/** The name of the prepared statement, and of the variable with its text. */
+/** The name of the prepared statement that a stored procedure runs, and of the session variable that holds its SQL. */
 export const QUERY = 'distributed_lock_query';
 
 /** Replaces the session's lock wait timeout by the procedure's parameter `patience`, in seconds. */
@@ -22,10 +24,11 @@ export const RESTORE_SESSION = `SET SESSION innodb_lock_wait_timeout = CAST(COAL
 export const CLEAN_UP: readonly string[] = [RESTORE_SESSION, `DEALLOCATE PREPARE ${QUERY}`];
 
 /**
- * Writes a fence unless its row is locked, and then returns the same row as `SqlDatabase.fence`. With `silence` it first begins the
- * transaction, and also returns the same row as `distributed_lock_begin`. Needs READ COMMITTED.
+ * The stored procedure that writes a fencing token, and returns the same columns `seen`, `source` and `clock` as `SqlDatabase.fence`. It
+ * skips the write if the key's row is locked. If `silence` (the idle timeout) is given, it first begins the transaction, and also returns
+ * the same row as `distributed_lock_begin`. It needs READ COMMITTED.
  *
- * It waits only if it inserts the row while another transaction has locked its gap, or inserts it too.
+ * The procedure waits only if it must insert the row, while another transaction has a gap lock there or inserts the same row.
  */
 export function fenceProcedure(table: LockTable): string {
   const { path } = table;

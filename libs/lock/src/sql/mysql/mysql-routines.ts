@@ -1,4 +1,7 @@
-/** The SQL of the stored procedures of schema version 3, with which `typeormLock()` takes and releases locks on MySQL. */
+/**
+ * The SQL of the basic stored procedures with which `typeormLock()` takes and releases locks on MySQL. They belong to version 3 of the lock
+ * table's schema.
+ */
 import { type LockTable, partOf } from '../lock-table.js';
 import { LOCK_NOWAIT, NO_SUCH_SAVEPOINT, WAITING_COMMENT } from './mysql.js';
 import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
@@ -7,38 +10,42 @@ import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
  * Where a lock is taken:
  *
  * - `begin`: in a new transaction.
- * - `again`: in a transaction that `begin` has begun, and that has nothing else yet.
+ * - `again`: in the transaction that an earlier attempt with `begin` has begun, and that is still empty.
  * - `join`: in the transaction of another locked call.
- * - `adopted`: in an application's transaction, which has locked the row already.
+ * - `adopted`: in a transaction that the application has begun, and that has already locked the key's row.
  *
- * The procedures also know `commit and try`, which commits first and doesn't wait. Only the check of the schema sends it,
- * because it creates no row.
+ * The procedures also have the mode `commit and try`, which commits first and doesn't wait. Only the check of the installed schema uses
+ * that mode, because it inserts no row.
  */
 export type AcquireMode = 'begin' | 'again' | 'join' | 'adopted';
 
 /**
- * A named lock that shows which session holds a lock. No call waits for it.
+ * The name of a `GET_LOCK` lock that a holder takes only so that other sessions can look up its session id. No call waits for this named
+ * lock.
  *
- * @param database - that of the lock table. Inside a procedure it is the current one.
+ * @param database - SQL for the name of the lock table's database. Inside a stored procedure, that is the current database.
  */
 export function holderLock(id: string, database = 'DATABASE()'): string {
   return `SHA2(CONCAT(${database}, ${id}), 256)`;
 }
 
-/** A named lock that a session has while it creates the row of a lock. */
+/**
+ * The name of the `GET_LOCK` lock that a session holds while it inserts a key's row into the lock table, so that only one session does so
+ * at a time.
+ */
 export function creatorLock(id: string, database?: string): string {
   return holderLock(`${id}, ' new'`, database);
 }
 
-/** The SQL expression that a call for a lock returns. `Dialect.grantOf` reads it. */
+/** The SELECT with which a stored procedure responds to a lock request. `Dialect.grantOf` parses its result. */
 export function grantResultOf(token: string): string {
   return `SELECT CONCAT(${token}, ' ', CONNECTION_ID(), ' ', TIMESTAMPDIFF(MICROSECOND, begun, UTC_TIMESTAMP(6)) / 1000, ' ',
         @@innodb_rollback_on_timeout + 0) AS taken`;
 }
 
 /**
- * Ends the session if its client is silent for this many seconds, until {@link RESTORE_SILENCE}. `net_write_timeout` stays,
- * because it would also end a healthy holder that reads a stream slowly.
+ * A statement that makes the server end the session if it is idle for this many seconds. {@link RESTORE_SILENCE} restores the previous
+ * timeout. `net_write_timeout` is not lowered, because that would also end a healthy holder that reads a stream slowly.
  */
 export function limitSilence(silence: number | string): string {
   return `SET @distributed_lock_idle = ${OWN_SILENCE}, SESSION wait_timeout = ${silence}`;
@@ -48,16 +55,25 @@ const OWN_SILENCE = 'CAST(COALESCE(@distributed_lock_idle, @@wait_timeout) AS UN
 
 export const RESTORE_SILENCE = `SET SESSION wait_timeout = ${OWN_SILENCE}, @distributed_lock_idle = NULL`;
 
-/** MySQL doesn't tell a procedure whether a transaction is open. This savepoint lasts as long as it. */
+/**
+ * A savepoint that is set at the start of each transaction. MySQL doesn't tell a procedure whether a transaction is open, so the commit
+ * checks whether this savepoint still exists.
+ */
 const BEGUN = 'SAVEPOINT distributed_lock_begun';
 
-/** READ COMMITTED: under the default level every query reads what the first one saw. */
+/**
+ * The statements that begin a transaction with READ COMMITTED. Under the default level, every query would read the snapshot of the first
+ * query, however old that is.
+ */
 export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION; ${BEGUN}`;
 
 /** The clause for a COMMIT or ROLLBACK that only ends the transaction, whatever the session's `completion_type` says. */
 export const NO_CHAIN_NO_RELEASE = 'AND NO CHAIN NO RELEASE';
 
-/** Sets `was_open`, and releases the named locks while no other session can have the rows. */
+/**
+ * The statements before a COMMIT or ROLLBACK. They set `was_open` to false if the transaction has already ended. They also release the
+ * session's named locks. That must come before the commit, because the next holder needs those named locks as soon as it gets the row.
+ */
 export const BEFORE_END = `BEGIN
         DECLARE CONTINUE HANDLER FOR ${NO_SUCH_SAVEPOINT} SET was_open = FALSE;
         RELEASE ${BEGUN};
@@ -65,10 +81,11 @@ export const BEFORE_END = `BEGIN
       DO RELEASE_ALL_LOCKS()`;
 
 /**
- * Sets `taken` to the next token. A rollback doesn't undo the rise of an AUTO_INCREMENT counter, so the table stays empty. A crash makes
- * the counter forget, and a replica never hears of it. So each new session first lifts it to the clock, in microseconds.
+ * A block of a stored procedure that sets the variable `taken` to the next fencing token. MySQL has no sequences, so the block inserts a
+ * row into a table with AUTO_INCREMENT, and rolls the row back. The counter still rises, and the table stays empty. A crash resets the
+ * counter, and a replica never learns its value. So each new session first raises it to the current time in microseconds.
  *
- * Needs READ COMMITTED. Under REPEATABLE READ, the undone row would leave a lock on its gap, and all other calls would wait.
+ * The block needs READ COMMITTED. Under REPEATABLE READ, the undone row would leave a gap lock, and all other calls would wait.
  */
 export function drawToken({ sequence }: LockTable): string {
   return `BEGIN
@@ -84,7 +101,7 @@ export function drawToken({ sequence }: LockTable): string {
       END`;
 }
 
-/** Begins a transaction without a lock, or only limits the silence of an open one. */
+/** The stored procedure that sets the session's idle timeout, and begins a transaction unless one is open (`is_open`). It takes no lock. */
 export function beginProcedure(table: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'begin')}(silence int, is_open boolean) SQL SECURITY INVOKER
     BEGIN
@@ -95,7 +112,10 @@ export function beginProcedure(table: LockTable): string {
     END`;
 }
 
-/** Ends a transaction, and restores the session's own timeout. Returns whether a transaction was open. */
+/**
+ * The stored procedure that commits or rolls back, and restores the session's previous idle timeout. It returns whether a transaction was
+ * still open.
+ */
 export function endProcedure({ end }: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${end}(is_done boolean) SQL SECURITY INVOKER
     BEGIN
@@ -107,7 +127,7 @@ export function endProcedure({ end }: LockTable): string {
     END`;
 }
 
-/** Returns a token, on a connection without a transaction. */
+/** The stored procedure that returns a new fencing token. It commits, so it must be called on a connection without an open transaction. */
 export function drawProcedure(table: LockTable): string {
   return `CREATE PROCEDURE IF NOT EXISTS ${partOf(table, 'draw')}() SQL SECURITY INVOKER
     BEGIN
@@ -120,10 +140,12 @@ export function drawProcedure(table: LockTable): string {
 }
 
 /**
- * Locks the row of `lock_id` if it is free. `read` selects it into `held`, which stays NULL otherwise.
+ * The part of a stored procedure that locks the key's row if it is free, and inserts the row if it is missing. `read` is the SELECT that
+ * reads the row into the variable `held`. That variable stays NULL if the row could not be locked.
  *
- * Sessions that wait in an INSERT deadlock when the row is rolled back. So one session at a time looks for a missing row, also an
- * uncommitted one, and inserts it. It commits the row at once where it can.
+ * Sessions that wait in an INSERT for an uncommitted row deadlock when that row is rolled back. So a named lock lets only one session at a
+ * time check for the row, even an uncommitted one, and insert it. The new row is committed at once, unless the transaction belongs to
+ * another call.
  */
 export function tryOwnRow(table: LockTable, read: string): string {
   return `${read} FOR UPDATE SKIP LOCKED;
@@ -144,10 +166,13 @@ export function tryOwnRow(table: LockTable, read: string): string {
 }
 
 /**
- * Takes a lock if it is free. Returns its token (1 with `adopted`), 0 if another session has it, and below 0 the milliseconds
- * that an earlier `holdAtLeast` lasts. Its comment is the version of the schema.
+ * The stored procedure that takes a lock if it is free. Its COMMENT stores the version of the lock table's schema. It returns one of these:
+ * - the fencing token, or just 1 in a transaction that the application has begun (mode `adopted`)
+ * - 0 if another session holds the lock
+ * - a negative number: the milliseconds for which another call's `holdAtLeast` still lasts
  *
- * An open transaction (`join`) keeps what it locks until its end. So it first looks whether an earlier `holdAtLeast` lasts.
+ * In another call's transaction (mode `join`), it first checks for a `holdAtLeast` without locking. That transaction would otherwise keep
+ * the row locked until its end, although the call didn't get the lock.
  */
 export function grantProcedure(table: LockTable): string {
   const read = `SELECT held_until, caller INTO held, owner FROM ${table.path} WHERE id = lock_id`;

@@ -23,7 +23,7 @@ export const LOCK_NOWAIT = 3572;
 
 export const NOT_PREPARABLE = 1295;
 
-/** MySQL sends the same code for a missing procedure. */
+/** The error code for a savepoint that doesn't exist. MySQL sends the same code for a missing stored procedure. */
 export const NO_SUCH_SAVEPOINT = 1305;
 
 export const MYSQL: SqlDatabase = {
@@ -41,7 +41,8 @@ export const MYSQL: SqlDatabase = {
   deleteUnlocked,
   cancelQuery,
   readsTheOld: true,
-  // Outside a transaction, a savepoint ends with its own statement.
+  // Checks that the transaction is still open by setting and releasing a savepoint. Outside a transaction, a savepoint vanishes at once, so
+  // the RELEASE fails.
   async beforeCommit(session) {
     await session.run('SAVEPOINT distributed_lock');
     return session.run('RELEASE SAVEPOINT distributed_lock').catch((cause: unknown) => {
@@ -54,7 +55,8 @@ export const MYSQL: SqlDatabase = {
       ${OWN_SESSION}
       FROM ${table.path} WHERE id = '${fence.id}' FOR UPDATE`;
     const write = upsertFence(table, fence);
-    // Under REPEATABLE READ, a SELECT locks the gap of a missing row, and the inserts of two new keys deadlock.
+    // The row is locked by a SELECT only under READ COMMITTED. Under REPEATABLE READ, that SELECT would take a gap lock if the row is
+    // missing, and the INSERTs for two new keys could then deadlock.
     const free = isReadCommitted ? await session.run(`SELECT ${read} SKIP LOCKED`) : [];
     if (hasRows(free)) return session.run(write).then(() => free);
     const left = countdown(waitTime);
@@ -66,16 +68,20 @@ export const MYSQL: SqlDatabase = {
   },
 };
 
-/** Stands in each statement that may wait for a lock, so that other sessions can find and cancel it. */
+/**
+ * An SQL comment that is part of each statement that may wait for a lock, so that other sessions can find the statement in the process list
+ * and cancel it.
+ */
 export const WAITING_COMMENT = '/* distributed_lock waits */';
 
-/** The time that an INSERT itself may need. It must not be cancelled before that. */
+/** The shortest time after which an INSERT into the lock table is cancelled. The INSERT may need this long even if nothing blocks it. */
 export const MIN_INSERT_MS = 100;
 
 /**
- * A SELECT whose wait the server ends to the millisecond. It ignores that limit in procedures, and in all other statements.
+ * Builds a locking SELECT that the server ends after `waitTime`, precise to the millisecond. MySQL ignores the hint `MAX_EXECUTION_TIME`
+ * inside stored procedures, and in all statements other than SELECT.
  *
- * @param query - from the columns to FOR UPDATE
+ * @param query - the query without the word SELECT, from its columns up to and including FOR UPDATE
  */
 export function waitingSelect(query: string, waitTime: number): string {
   if (waitTime <= 0) return `SELECT ${query} NOWAIT`;
@@ -84,8 +90,10 @@ export function waitingSelect(query: string, waitTime: number): string {
 }
 
 /**
- * Moves the session's own limit behind `waitTime` for these statements. It would cost a waiter its position, and with
- * `innodb_rollback_on_timeout` its transaction. Meanwhile the session shows its tag, also outside of a transaction.
+ * Runs statements that wait for a lock, with the session's `innodb_lock_wait_timeout` set slightly above `waitTime`. An earlier timeout
+ * would cost the waiter its place in the queue, and with `innodb_rollback_on_timeout` its whole transaction.
+ *
+ * During the wait, the session also holds the named lock by which other connections find it, even outside a transaction.
  */
 export async function whileWaiting<T>(
   session: ScriptSession,
@@ -102,7 +110,7 @@ export async function whileWaiting<T>(
   );
   const restore = `SET SESSION innodb_lock_wait_timeout = @distributed_lock_wait, @distributed_lock_wait = NULL${release}`;
   const result = await wait().catch(async (error: unknown) => {
-    // The end of the connection is told by the first error.
+    // An error of this cleanup is ignored. If the connection has broken, the original error already says so.
     await session.run(restore).catch(() => undefined);
     throw error;
   });

@@ -1,20 +1,25 @@
 /**
- * Pgpool-II sends the reads of a transaction to a standby until it has seen a write. Of several statements in one message, it looks
- * only at the first, and sends them all to the primary alone. So after a message that has both BEGIN and the lock, the method would
- * read old rows from a standby, and its savepoints would fail there for lack of a transaction.
+ * Adapts the library's statements to Pgpool-II, a proxy that spreads reads over standby servers.
  *
- * Behind Pgpool, BEGIN therefore has a message of its own, and the next message begins with a write. Until the server has responded to the
- * probe, the library assumes that Pgpool is there.
+ * Pgpool sends the reads of a transaction to a standby until it has seen a write. If one message has several statements, Pgpool looks only
+ * at the first, and sends the whole message only to the primary. So if BEGIN and the lock request were in one message, the locked method
+ * would read old rows from a standby. Its savepoints would also fail there, because the standby has no open transaction.
+ *
+ * Behind Pgpool, BEGIN is therefore sent in a message of its own, and the next message begins with a write. The library assumes that Pgpool
+ * is there until a test query has shown otherwise.
  */
 import type { Script, Statements } from '../statement-script.js';
 
 /**
- * Before a read, this makes Pgpool send the message to the primary. Pgpool's comment for that purpose has no effect with
- * `allow_sql_comments`.
+ * A prefix that makes the proxy Pgpool-II send a read to the primary, as it does with every message that has several statements. Pgpool's
+ * own SQL comment for that purpose is not used, because it has no effect with `allow_sql_comments`.
  */
 export const ON_PRIMARY = 'SELECT 1;';
 
-/** Locks nothing, but is a write to Pgpool. A call of the lock's functions is none if the operator has set `write_function_list`. */
+/**
+ * A statement that locks nothing, but that the proxy Pgpool-II takes for a write, so that it keeps the transaction on the primary. A call
+ * of the library's stored functions is not enough: it counts as a read if the operator has set `write_function_list`.
+ */
 const EMPTY_WRITE = 'SELECT FOR UPDATE';
 
 /** Whether the connections of one data source go through Pgpool. */
@@ -26,9 +31,10 @@ export class Pgpool {
   }
 
   /**
-   * Sends the probe once. Pgpool responds by itself, and PostgreSQL rejects the probe, so no transaction may be open.
+   * Returns a script that detects Pgpool with `SHOW pool_version`, or undefined if that was asked already. Pgpool answers the statement
+   * itself, and PostgreSQL rejects it. That error would abort a transaction, so none may be open.
    *
-   * PostgreSQL logs that refusal as a harmless "unrecognized configuration parameter".
+   * PostgreSQL logs the error as "unrecognized configuration parameter", which is harmless.
    */
   probe(isRefusal: (error: unknown) => boolean): Script | undefined {
     if (this.state !== 'unknown') return undefined;
@@ -67,10 +73,11 @@ export class Pgpool {
 }
 
 /**
- * Ends the sessions that a clause `FROM … WHERE …` finds, each by a statement with its number. Pgpool takes any other end of a
- * session for the shutdown of the primary, and begins a failover.
+ * Kills the sessions that a clause `FROM … WHERE …` finds, each by a `pg_terminate_backend` with a literal process id. If a session is
+ * killed in any other way, Pgpool-II assumes that the primary is shutting down, and begins a failover.
  *
- * @param before - statements that share the transaction of the search, so that it finds no session which their effect lets in
+ * @param before - statements that run first, in the same transaction as the search. If they free a lock, the search can't find and kill a
+ *   session that has got the lock as a result.
  */
 export function endSessionsByNumber(clause: string, before = ''): Script {
   return async (session) => {

@@ -16,7 +16,8 @@ export class PostgresAdminStatements implements AdminStatements {
   ) {}
 
   inspect({ id }: LockIdentity): Statements {
-    // PostgreSQL checks the right to a function before it runs the query, so no CASE can avoid it.
+    // If the role may not call `pg_blocking_pids()`, the query is repeated without that function. A CASE in the SQL can't avoid the error,
+    // because PostgreSQL checks the privilege before it runs the query.
     return (session) =>
       session.run(this.selectSessions(id, ROOT_BLOCKER)).catch((error: unknown) => {
         if (!hasCode(error, NO_RIGHT)) throw error;
@@ -54,58 +55,67 @@ export class PostgresAdminStatements implements AdminStatements {
     return `${this.cancelAbandoned(tag)} AND query ~ 'distributed_lock_(take|wait)'`;
   }
 
-  // `lock_timeout` begins again whenever a row changes hands.
+  // A wait for a row must be cancelled from outside, because PostgreSQL's `lock_timeout` starts again whenever the row gets a new holder.
   cancelRowWait(tag: string): string {
     return `${this.cancelWait(tag)} AND wait_event IN ('tuple', 'transactionid')`;
   }
 
-  // The tag may stand anywhere, because a tracer can put its own comment first. A role that a login takes by `SET role` can't see or
-  // cancel the queries of that login, so its abandoned waits stay.
+  // Finds the session by the comment with its connection's random id (`tag`). The whole query is searched, because a tracing library can
+  // put its own comment first.
+  //
+  // If the connections switch to another role with `SET role`, that role can't see or cancel the login user's queries, so this statement
+  // has no effect.
   cancelAbandoned(tag: string): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
       WHERE strpos(query, '${tagComment(tag)}') > 0 AND wait_event_type = 'Lock'`;
   }
 
-  // Behind PgBouncer, an idle session shows the last statement of a client that has left it.
+  // Idle sessions are not killed. Behind PgBouncer, an idle session still shows the last statement of a client that no longer uses it.
   endOrphan(tag: string): Statements {
     const orphan = `FROM pg_stat_activity WHERE pid <> pg_backend_pid()
       AND strpos(query, '${tagComment(tag)}') > 0 AND state <> 'idle'`;
     return this.pgpool.isAbsent ? `SELECT pg_terminate_backend(pid) ${orphan}` : endSessionsByNumber(orphan);
   }
 
-  // With the age, because behind PgBouncer the session may be in a later transaction of another call. There is room for
-  // clocks that differ.
+  // The transaction's age is checked too, because behind PgBouncer the session may by now run a later transaction of another call. The
+  // factor 0.99 allows for clocks that run at slightly different speeds.
   lookAtWork(session: number, age: number): string {
     return `SELECT 1 AS works FROM pg_stat_activity WHERE pid = ${session} AND state = 'active'
       AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
   }
 
-  // The user's queries have no tag. The age tells this transaction from a later one of a session with the same number.
+  // `_tag` is unused, because the application's own queries don't carry the comment that identifies the connection. Instead, the
+  // transaction's age tells it from a later transaction in a session with the same process id.
   endWork({ session }: Grant, _tag: string, age: number): string {
     return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
   }
 }
 
 /**
- * The session at the head of the queue in which the holder `l` waits. Other waiters for a row block it too, but ending them frees nothing.
+ * A subquery for the session that ultimately blocks the lock's holder (`l` in the outer query). It follows the chain of blockers to its
+ * start. Sessions that only wait for the same row block the holder too, but killing them would free nothing.
  */
 const ROOT_BLOCKER = `WITH RECURSIVE chain (pid) AS (
           SELECT unnest(pg_blocking_pids(l.pid)) WHERE l.granted UNION SELECT unnest(pg_blocking_pids(pid)) FROM chain)
         SELECT pid FROM chain WHERE pid <> l.pid ORDER BY cardinality(pg_blocking_pids(pid)) LIMIT 1`;
 
-/** For a role that may not call `pg_blocking_pids()`. */
+/** An empty replacement for the subquery that finds the blocking session. It is used if the role may not call `pg_blocking_pids()`. */
 const NO_BLOCKER = 'SELECT 0 AS pid WHERE FALSE';
 const NO_RIGHT = '42501'; // insufficient_privilege
 
 /**
- * Cancels the query of a session if the session that runs this blocks it, and returns a row then. Both numbers are from the logins.
- * Behind a proxy they are not the server's, and it cancels nothing.
+ * A statement for the session `own` that cancels the query of the session `blocked`, if `own` is what blocks that query. It then returns a
+ * row. Both process ids are those that the driver was told at login. Behind a proxy they are not the server's ids, and the statement
+ * cancels nothing.
  */
 export function cancelIfBlockedBy(own: number, blocked: number): string {
   return `SELECT pg_cancel_backend(${blocked}) WHERE pg_backend_pid() = ${own} AND ${own} = ANY(pg_blocking_pids(${blocked}))`;
 }
 
-/** PostgreSQL shows the key of an advisory lock as two halves. */
+/**
+ * The SQL condition for the rows of `pg_locks` that belong to the advisory lock with this key. `pg_locks` splits the 64-bit key into
+ * `classid` and `objid`.
+ */
 function ofAdvisoryLock(key: string): string {
   return (
     `l.locktype = 'advisory' AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) ` +

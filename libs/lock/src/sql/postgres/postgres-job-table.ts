@@ -3,7 +3,10 @@ import { literal, NOW, POSTGRES } from './postgres.js';
 import { grantRows } from './postgres-lease-table.js';
 import { revokeSupabaseRoles } from './postgres-schema.js';
 
-/** Behind a pooler, a statement that waits keeps a session that locks may need. */
+/**
+ * How long a statement on the job table may wait for a database lock. It is short, because behind a pooler such as PgBouncer, a waiting
+ * statement occupies a server connection that locked calls may need.
+ */
 const MAX_LOCK_WAIT_MS = 1_000;
 
 /** The statements for the job table of `sqlLock()` on PostgreSQL. */
@@ -30,7 +33,10 @@ END $job$`;
     return `SELECT 1 WHERE to_regclass(${literal(this.path)}) IS NOT NULL`;
   }
 
-  /** One message is one transaction, so these reach no other client of a pooler. */
+  /**
+   * Prefixes a statement with READ COMMITTED and a short lock timeout. All three are sent as one message, which is one transaction. So the
+   * settings don't leak to other clients of a pooler such as PgBouncer.
+   */
   override guard(statement: string): string {
     return `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = ${MAX_LOCK_WAIT_MS};${statement}`;
   }

@@ -4,7 +4,10 @@ import { revokeSupabaseRoles } from './postgres-schema.js';
 import { LEASE_TABLE, LeaseTable, listOf, type RowTake } from '../lease-table.js';
 import { MAX_TABLE_WAIT_SECONDS, overwritingNotices } from '../notice-rows.js';
 
-/** Returns the `home` of the table: the schema in which the search path finds it, or else would create it. */
+/**
+ * A query for the schema in which the lease table belongs: the one where the search path finds the table, or else the one where it would be
+ * created.
+ */
 export const FIND_POSTGRES_SCHEMA = `SELECT coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c ON c.relnamespace = n.oid
   WHERE c.oid = to_regclass('${LEASE_TABLE}')), current_schema()) AS home`;
 
@@ -47,7 +50,10 @@ END $lease$`;
       RETURNING id, token`;
   }
 
-  /** Under a stricter default level, a notice could make the statement of a lock fail to serialize. */
+  /**
+   * Prefixes a statement on the rows that report troubled locks with READ COMMITTED and a short lock timeout. If the database's default
+   * level is stricter, such a statement could otherwise cause a serialization failure in a statement that takes or renews a lock.
+   */
   protected override guardNotices(statement: string): string {
     return `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = '${MAX_TABLE_WAIT_SECONDS}s';${statement}`;
   }
@@ -55,7 +61,8 @@ END $lease$`;
   protected change(ids: readonly string[], condition: string, assignments?: string): string {
     const { path } = this;
     const rows = `id IN (${listOf(ids)}) AND ${condition}`;
-    // Otherwise the plan decides in which order rows are locked.
+    // The subquery locks several rows in the order of their ids. Otherwise the query plan would decide the order, and two statements could
+    // deadlock.
     const inOrder =
       ids.length > 1 ? ` AND id IN (SELECT id FROM ${path} WHERE ${rows} ORDER BY id FOR UPDATE)` : '';
     const action = assignments === undefined ? `DELETE FROM ${path}` : `UPDATE ${path} SET ${assignments}`;

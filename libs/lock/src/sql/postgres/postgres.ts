@@ -6,10 +6,10 @@ import type { SqlDatabase } from '../sql-database.js';
 /** The database's clock in milliseconds. Not `now()`, which stands still while the transaction waits for the lock. */
 export const NOW = '(extract(epoch FROM clock_timestamp()) * 1000)::bigint';
 
-/** The error of each statement in a transaction in which one has failed. */
+/** The error code with which PostgreSQL rejects every further statement of a transaction after one statement has failed. */
 export const IN_FAILED_TRANSACTION = '25P02';
 
-/** The schemas that have a lock table, if the connection's `search_path` leads to none. */
+/** A query for the schemas that have a lock table. It returns rows only if the connection's `search_path` finds no lock table. */
 export const FIND_LOCK_TABLE = `SELECT quote_ident(schemaname) AS name FROM pg_catalog.pg_tables
   WHERE tablename = 'distributed_lock' AND to_regclass('distributed_lock') IS NULL ORDER BY 1`;
 
@@ -37,26 +37,34 @@ export const POSTGRES: SqlDatabase = {
   now: NOW,
   deleteUnlocked: ({ path }, condition) =>
     `DELETE FROM ${path} WHERE id IN (SELECT id FROM ${path} WHERE ${condition} FOR UPDATE SKIP LOCKED)`,
-  // The transaction is older than its fence. One of another session with this number, as after a failover, is not.
+  // The query is cancelled only if the session's transaction began before the fencing token was written (`clock`). That spares a later
+  // transaction, and an unrelated session that has the same process id after a failover.
   cancelQuery: ({ session, clock }) => `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
     WHERE pid = ${Number(session)} AND extract(epoch FROM xact_start) * 1000 <= ${Number(clock) + 1}`,
   readsTheOld: false,
   beforeCommit: 'SELECT 1',
   quote: (name) => `"${name.replaceAll('"', '""')}"`,
   fence(table, fence, waitTime) {
-    // The server computes the values before it waits for the row, and what it returns after that.
+    // One statement limits its own wait for the row. The server evaluates VALUES before it waits, so `lock_timeout` is set there. It
+    // evaluates RETURNING after the wait, so the previous timeout is restored there.
     const limit = limitWaiting(`'${milliseconds(waitTime)}'`);
     const write = writeFence(table, fence, `(SELECT ${NOW} FROM (SELECT ${limit}) limited)`);
     return `${write}, ${RESTORE_WAITING} AS restored, pg_backend_pid() AS session`;
   },
 };
 
-/** The comment that shows a connection's tag in the list of sessions. It stands before each of the lock's statements. */
+/**
+ * An SQL comment with a connection's random id (`tag`). It is put before each statement for a lock, so that other connections can find the
+ * session in `pg_stat_activity`.
+ */
 export function tagComment(tag: string): string {
   return `/* session ${tag} */`;
 }
 
-/** The statement that writes a fence. It has no time limit, so the caller must limit its wait. */
+/**
+ * The statement that stores a fencing token in the lock table, and returns the key's highest token. It has no time limit, so the caller
+ * must limit its wait for the row.
+ */
 export function writeFence({ path }: LockTable, { id, name, token }: Fence, now: string = NOW): string {
   return `INSERT INTO ${path} AS l (id, name, token, fenced_by, taken_at)
       VALUES ('${id}', ${storedName(name)}, ${token}, 'lease', ${now})
@@ -64,7 +72,11 @@ export function writeFence({ path }: LockTable, { id, name, token }: Fence, now:
       RETURNING token AS seen, fenced_by AS source, taken_at AS clock`;
 }
 
-/** Expressions that limit each wait for a lock, until {@link RESTORE_WAITING}. `limit`: SQL for milliseconds, as text. */
+/**
+ * SQL expressions that save the current `lock_timeout` and set a new one, until {@link RESTORE_WAITING} restores it.
+ *
+ * @param limit - an SQL expression of type text, with the timeout in milliseconds
+ */
 export function limitWaiting(limit: string): string {
   return `set_config('distributed_lock.timeout', current_setting('lock_timeout'), true), set_config('lock_timeout', ${limit}, true)`;
 }
@@ -84,16 +96,18 @@ export function literal(text: string): string {
 }
 
 /**
- * A text with any characters. Where the database can't store one, only this statement fails. In a {@link literal}, the server
- * would reject the whole message, and with it the savepoint that protects an open transaction.
+ * An SQL expression for a string with any characters. If the database's encoding lacks one of them, only the statement with this expression
+ * fails. With a plain {@link literal}, the server would reject all statements that were sent together, including the SAVEPOINT that
+ * protects an open transaction.
  */
 export function freeText(text: string): string {
-  // Clients take some characters for parameters, such as `?` and `$`.
+  // Only strings of harmless characters are written as plain literals. Some ORMs would take a `?` or `$` for a parameter, even inside
+  // quotes.
   if (/^[\w :.,=%'"-]*$/.test(text)) return literal(text);
   return `convert_from(decode('${Buffer.from(text).toString('hex')}', 'hex'), 'UTF8')`;
 }
 
-/** A lock's name, in characters that the database can store. */
+/** An SQL expression for a lock's name. Non-ASCII characters are percent-encoded unless the database's encoding is UTF8. */
 export function storedName(name: string): string {
   if (isAscii(name)) return freeText(name);
   return `CASE getdatabaseencoding() WHEN 'UTF8' THEN ${freeText(name)} ELSE ${freeText(asciiName(name))} END`;
