@@ -15,13 +15,16 @@ import { MemoryLockStrategy } from '../../stores/memory/memory-lock.strategy.js'
 import type { DataLayerUnderTest } from './layer-under-test.js';
 import { TransactionBench } from './transaction-bench.js';
 
-/** Locks in memory that count as shared, so that they are fenced. A test can choose their tokens, and take them away. */
+/**
+ * An in-memory strategy that claims to be shared between servers, so that the library writes and checks its fencing tokens in the database.
+ * A test can choose the tokens, and release a lock by force.
+ */
 export class FencedMemory extends LockStrategy {
   readonly memory = new MemoryLockStrategy('default', [], 0);
   override readonly traits = { ...this.memory.traits, scope: 'shared', fencing: true } as const;
-  /** The token of the last lease. */
+  /** The fencing token of the most recent lease. The next lease gets this value plus one. */
   token = 1_000;
-  /** Awaited before each release. */
+  /** A hook that a test can set. It is awaited before each lock is released. */
   beforeRelease: (() => Promise<unknown>) | undefined;
 
   override async acquire(request: LockRequest): Promise<StrategyLease> {
@@ -57,7 +60,7 @@ class FencedLease extends ForwardingLease {
   }
 }
 
-/** One application with a user's layer. Its locks are in memory. */
+/** Starts a Nest application with the data layer under test and in-memory locks, for the tests of `describeDataLayer`. */
 export class LayerBench extends TransactionBench {
   private readonly strategy = new FencedMemory();
   private app: INestApplicationContext | undefined;
@@ -82,7 +85,8 @@ export class LayerBench extends TransactionBench {
     const locks = LockModule.forRoot({
       strategy: () => this.strategy,
       transactions,
-      // Beside MikroORM, a lock must say it.
+      // This default is explicit, because in an application with MikroORM, the library requires each lock to say whether it has a
+      // transaction.
       defaults: { transaction: false },
       shutdownTimeout: 1_000,
     });

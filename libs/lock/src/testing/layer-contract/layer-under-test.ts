@@ -19,7 +19,10 @@ export interface DataLayerUnderTest {
    * Resolves to the rows, to `{ rows }` or to `[rows, …]`.
    */
   readonly query: (sql: string, nest: StrategyContext) => PromiseLike<unknown>;
-  /** Whether the layer has `route`. Then the suite also checks work that is not awaited, and work after the end. */
+  /**
+   * Whether the layer has the method `route`. The suite then also checks queries that a locked method doesn't await, and queries that are
+   * sent after its transaction has ended.
+   */
   readonly isRouted?: boolean;
   /** For a layer with `watch`: runs work in a transaction of the application, the way your services do. */
   readonly transaction?: (work: () => Promise<unknown>, nest: StrategyContext) => PromiseLike<unknown>;

@@ -12,14 +12,14 @@ import {
 import { CASE_TIMEOUT_MS, type TransactionBench } from './transaction-bench.js';
 
 /**
- * The promises of a transaction that `describeDataLayer` checks, by the titles of their tests. A case that can't run here resolves to the
- * reason.
+ * Test cases of `describeDataLayer`, by their titles. A case that can't run on this database or strategy resolves to the reason, and is
+ * reported as not run.
  */
 export type LayerCases = Readonly<Record<string, (bench: TransactionBench) => Promise<string | void>>>;
 
 const FAILURE = new Error('The case makes this work fail.');
 
-/** Writes a note, and then throws. */
+/** Returns a function that inserts a row with this id into the test table, and then throws. */
 function failAfter(bench: TransactionBench, id: number): () => Promise<never> {
   return () => bench.write(id).then(() => Promise.reject(FAILURE));
 }
@@ -63,7 +63,7 @@ export const EVERY_LAYER_CASES: LayerCases = {
     let seen: readonly number[] | undefined;
     bench.beforeRelease = async () => (seen = await bench.stored());
     await bench.locked(() => bench.write(1));
-    // A strategy may release in the background.
+    // Waits for the release, because a strategy may release the lock in the background after the call has returned.
     await eventually('the lock is released', CASE_TIMEOUT_MS, () => seen !== undefined);
     promiseEqual('transaction() resolves only after its COMMIT', seen, [1]);
   },
@@ -123,7 +123,8 @@ export const EVERY_LAYER_CASES: LayerCases = {
 
   async 'fails a call whose transaction the database has ended'(bench) {
     const outcome = await outcomeOf(bench.locked(() => bench.write(1).then(() => errorOf(bench.write(1)))));
-    // PostgreSQL aborts the transaction after the caught error. MySQL and MariaDB go on.
+    // The method has caught a duplicate key error. PostgreSQL then aborts the transaction, but MySQL and MariaDB go on. So either outcome
+    // is right, as long as the stored rows match it.
     promiseEqual(
       'the write is stored only if the call resolves',
       await bench.stored(),
@@ -159,7 +160,7 @@ export const EVERY_LAYER_CASES: LayerCases = {
   },
 
   async 'gives the connection back, after a commit and after a rollback'(bench) {
-    // More than any usual pool has.
+    // The loop makes more calls than a usual pool has connections, so a leaked connection makes the test hang.
     for (let id = 0; id < 50; id += 1) {
       await bench.locked(() => bench.write(id));
       promise('the call has run', (await errorOf(bench.locked(failAfter(bench, -1)))) === FAILURE);
@@ -176,7 +177,8 @@ export const ROUTED_LAYER_CASES: LayerCases = {
   async 'runs work after the commit outside the transaction'(bench) {
     const later = gate();
     const [late] = await bench.locked(() => [later.passed.then(() => bench.write(1))]);
-    // Most pools give the next call the connection that came back last.
+    // The late write is sent during a second call, which rolls back. Most pools give that call the first call's connection, so the write
+    // would be lost if it still used that connection.
     const next = (): Promise<never> => (later.open(), late.then(() => Promise.reject(FAILURE)));
     await errorOf(bench.locked(next));
     promiseEqual(

@@ -11,14 +11,20 @@ export const CASE_TIMEOUT_MS = 60_000;
 
 export type CallOptions = Pick<LockRunOptions, 'transaction' | 'waitTime' | 'ttl' | 'holdAtMost'>;
 
-/** What the cases see of an application with `transaction: true`, whatever its ORM and strategy. It has a table of numbered notes. */
+/**
+ * The fixture through which the test cases use an application with `transaction: true`, whatever its ORM and strategy. It has a test table
+ * whose rows are just an id.
+ */
 export abstract class TransactionBench {
-  /** The key of the running case. */
+  /** The lock key of the running test case. Each case gets a new one. */
   key = '';
   isPostgres = false;
-  /** False if the lock is the transaction. */
+  /**
+   * Whether the transactions write a fencing token. False for `typeormLock()`, whose lock is the transaction itself and needs no such
+   * check.
+   */
   isFenced = true;
-  /** Awaited before each release. */
+  /** A hook that a test case can set. It is awaited before each lock is released. */
   beforeRelease: (() => Promise<unknown>) | undefined;
   readonly table = `lock_contract_${randomUUID().slice(0, 8)}`;
   private opening: Promise<void> | undefined;
@@ -52,7 +58,7 @@ export abstract class TransactionBench {
     return this.locks.run(key, () => work(), { transaction: true, waitTime: CASE_TIMEOUT_MS, ...options });
   }
 
-  /** Takes the lock away from the running call, and resolves when that knows it. */
+  /** Releases the running call's lock by force, and resolves when the call has noticed the loss. */
   async loseLock(): Promise<void> {
     const lease = currentLease();
     await this.locks.forceRelease(this.key);
@@ -64,7 +70,9 @@ export abstract class TransactionBench {
     return (await outcomeOf(other)) === 'LOCK_BUSY';
   }
 
-  /** Raises the fence of the key, as a holder does that comes after the next one. */
+  /**
+   * Raises the fencing token that is stored for the key, as if a later holder had already written. The next call's token is then too low.
+   */
   overtake(): Promise<unknown> {
     return this.query(`UPDATE distributed_lock SET token = token * 2 WHERE name = '${this.key}'`);
   }
@@ -73,12 +81,12 @@ export abstract class TransactionBench {
     return this.query(`INSERT INTO ${this.table} (id) VALUES (${id})`);
   }
 
-  /** The notes that the running code sees. */
+  /** The ids in the test table that the calling code sees, including the uncommitted rows of its own transaction. */
   async read(): Promise<readonly number[]> {
     return rowsOf(await this.query(`SELECT id FROM ${this.table} ORDER BY id`)).map(({ id }) => Number(id));
   }
 
-  /** The notes that are committed. */
+  /** The ids in the test table that are committed. */
   stored(): Promise<readonly number[]> {
     return outsideLocks(() => this.read());
   }

@@ -1,12 +1,15 @@
-/** Assertions and waits of the contract suite. They need no test runner, because they also run in workers. */
+/**
+ * Assertions and waiting helpers for the tests that every lock strategy must pass. They use no test runner, because they also run in child
+ * processes.
+ */
 
 /**
- * How many times as much the repeating cases do: `LOCK_CONTRACT_SCALE=50` gives 10,000 races instead of 200. They get
- * that much more time, too.
+ * A factor for the number of rounds in the tests that repeat an operation. `LOCK_CONTRACT_SCALE=50` gives 10,000 races instead of 200. The
+ * timeouts of those tests grow by the same factor.
  */
 export const SCALE = Math.max(1, Number(process.env.LOCK_CONTRACT_SCALE ?? 1));
 
-/** A strategy broke a promise of the contract. */
+/** The error of a failed assertion: the strategy under test broke a guarantee that every strategy must keep. */
 export class ContractViolation extends Error {
   constructor(
     promise: string,
@@ -17,20 +20,28 @@ export class ContractViolation extends Error {
   }
 }
 
-/** @throws {ContractViolation} the promise does not hold. */
+/**
+ * Asserts that a guarantee of the strategy, which `text` describes, holds. This has nothing to do with a JavaScript `Promise`.
+ *
+ * @throws {ContractViolation} `holds` is false.
+ */
 export function promise(text: string, holds: boolean, details?: unknown): asserts holds {
   if (!holds) throw new ContractViolation(text, details);
 }
 
-/** @throws {ContractViolation} the two differ. */
+/**
+ * Asserts that two values are equal as JSON. `text` describes the guarantee that is checked.
+ *
+ * @throws {ContractViolation} the values differ.
+ */
 export function promiseEqual(text: string, actual: unknown, expected: unknown): void {
   promise(text, JSON.stringify(actual) === JSON.stringify(expected), { expected, actual });
 }
 
-/** Milliseconds between two checks. */
+/** Milliseconds between two checks of the condition in {@link eventually}. */
 const POLL = 5;
 
-/** Resolves when the condition holds. */
+/** Polls until the condition holds, and throws if that takes longer than `limit` milliseconds. */
 export async function eventually(
   what: string,
   limit: number,
@@ -43,7 +54,7 @@ export async function eventually(
   }
 }
 
-/** The promise's result, if it comes in time. */
+/** Resolves to the result of `pending`, or throws a `ContractViolation` if that takes longer than `limit` milliseconds. */
 export async function within<T>(what: string, limit: number, pending: Promise<T>): Promise<T> {
   let timer: NodeJS.Timeout | undefined;
   const late = new Promise<never>((_, reject) => {
@@ -56,18 +67,26 @@ export async function within<T>(what: string, limit: number, pending: Promise<T>
   }
 }
 
-/** Pauses: for work that takes time, and between two checks. To wait for a state, use {@link eventually}. */
+/** Sleeps for this many milliseconds, to simulate work or between two polls. To wait for a state, use {@link eventually}. */
 export function pause(duration: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, duration));
 }
 
-/** A busy machine is late now and then; a slow strategy is late each time. */
+/**
+ * How often {@link inTime} measures before it fails. A busy machine makes a call late now and then, but a slow strategy is late every time.
+ */
 const TRIES = 3;
 
-/** Milliseconds. {@link inTime} counts such steps, so it leaves out the time in which a busy machine doesn't run this process. */
+/**
+ * The interval, in milliseconds, of the timer with which {@link inTime} measures a duration. Counting the timer's callbacks leaves out the
+ * time in which a busy machine doesn't run this process.
+ */
 const STEP = 10;
 
-/** Runs the work until it takes at most `latest` milliseconds. It may never take less than `earliest`. */
+/**
+ * Asserts that the work takes between `earliest` and `latest` milliseconds. A run that is too slow is repeated a few times, but a run that
+ * is too fast fails at once.
+ */
 export async function inTime(
   { earliest, latest }: { readonly earliest: number; readonly latest: number },
   work: () => Promise<void>,
@@ -80,7 +99,7 @@ export async function inTime(
     await work().finally(() => clearInterval(steps));
     const duration = performance.now() - startedAt;
     taken.push(Math.round(duration));
-    // Node's timers may fire a millisecond early.
+    // The check allows two milliseconds less, because Node's timers may fire slightly early.
     promise(`it takes at least ${earliest} ms`, duration >= earliest - 2, { taken });
     if (counted <= latest) return;
   }

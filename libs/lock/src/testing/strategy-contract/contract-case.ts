@@ -2,11 +2,11 @@
 import type { LockTraits } from '../../contracts/lock-strategy.js';
 import type { Arena } from './test-arena.js';
 
-/** One promise of the contract: `run` throws when the strategy breaks it. */
+/** One test of a guarantee that lock strategies must keep. `run` throws if the strategy breaks the guarantee. */
 export interface ContractCase {
-  /** The promise, as the title of its test. */
+  /** The title of the test, which states the guarantee. */
   readonly title: string;
-  /** Whether a strategy with these traits makes this promise. */
+  /** Whether the test applies to a strategy with these traits. */
   readonly appliesTo: (traits: LockTraits) => boolean;
   readonly run: (arena: Arena) => Promise<void>;
 }
@@ -18,9 +18,10 @@ export const unorderedStrategies = ({ order }: LockTraits): boolean => order ===
 export const limitedStrategies = ({ limits }: LockTraits): boolean => limits === true;
 
 /**
- * Runs a case of `holdAtLeast`. It shows nothing if a busy machine needs that long to set it up, so it is then repeated with more time.
+ * Runs a test of `holdAtLeast`. The test proves nothing if a busy machine needs half of `holdAtLeast` just to set it up. It is then
+ * repeated with a longer `holdAtLeast`, and in the end reported as not run.
  *
- * @param run - returns after how many milliseconds only `holdAtLeast` kept the waiters out
+ * @param run - the test. It resolves to the milliseconds that its setup took, until nothing but `holdAtLeast` kept the waiters out.
  */
 export async function withHoldAtLeast(
   arena: Arena,

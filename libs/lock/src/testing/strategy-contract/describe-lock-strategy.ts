@@ -1,5 +1,5 @@
 /**
- * The contract suite: one test per promise that every lock strategy must keep. Other authors can use it, too.
+ * The contract suite has one test for each guarantee that a lock strategy must keep. Authors of custom strategies can run it, too.
  *
  *     describeLockStrategy(subject)        registers a test per case that applies to the strategy's traits
  *       └─ *.cases.ts                      the promises, by subject
@@ -21,7 +21,7 @@ import type { StrategyUnderTest } from './strategy-under-test.js';
 import { tokensCases } from './tokens.cases.js';
 import { waitingCases } from './waiting.cases.js';
 
-/** Every promise of the contract. */
+/** All tests of the suite that a lock strategy must pass. */
 export const CONTRACT_CASES: readonly ContractCase[] = [
   ...exclusionCases,
   ...waitingCases,
@@ -31,13 +31,19 @@ export const CONTRACT_CASES: readonly ContractCase[] = [
   ...applicationCases,
 ];
 
-/** What tests are registered with. Jest has it as globals, Vitest with `globals: true`. Mocha calls `afterAll` `after`. */
+/**
+ * The functions of a test runner with which the suite registers its tests. Jest has them as globals, and so does Vitest with `globals:
+ * true`. In Mocha, `afterAll` is called `after`.
+ */
 export interface TestRunner {
   describe(title: string, body: () => void): void;
   it(title: string, body: () => Promise<void>, limit?: number): void;
   afterEach(body: () => Promise<void>, limit?: number): void;
   afterAll(body: () => Promise<void>, limit?: number): void;
-  /** Reports the running test as not run, when its case could show nothing. Without it, a warning names the case. */
+  /**
+   * Reports the running test as not run, because it could prove nothing, as when the strategy lacks the tested method. If this function is
+   * absent, a warning names the test.
+   */
   notRun?(reason: string): void;
 }
 
@@ -46,7 +52,10 @@ export interface MochaSuite {
   timeout?(limit: number): void;
 }
 
-/** A case gives up before its test times out, so that the error says what it waited for. */
+/**
+ * The test runner's timeout, as a multiple of the suite's own timeout for one wait (`patience`). The suite's timeout must come first,
+ * because its error says what the test was waiting for.
+ */
 const LIMIT_PER_PATIENCE = 10;
 
 const OPTIONS: OptionNames<StrategyUnderTest> = {
@@ -86,7 +95,7 @@ export function describeLockStrategy(
   const arena = new Arena(subject);
   const limit = LIMIT_PER_PATIENCE * SCALE * arena.patience;
   runner.describe(`the contract of ${subject.name}`, function (this: MochaSuite | void): void {
-    // Mocha ignores the limits below. Its tests and hooks inherit that of their suite.
+    // Mocha ignores the timeout arguments below, so the timeout is also set on the suite, from which its tests and hooks inherit it.
     if (typeof this?.timeout === 'function') this.timeout(limit);
     runner.afterEach(() => arena.clear(), limit);
     runner.afterAll(() => arena.close(), limit);

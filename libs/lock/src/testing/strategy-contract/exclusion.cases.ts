@@ -77,7 +77,7 @@ export const exclusionCases: readonly ContractCase[] = [
     run: async (arena) => {
       const [contender] = await arena.contenders(1);
       const key = arena.key('repeat');
-      // In parts, so that the limit ends a strategy that hangs, and not a slow machine.
+      // The rounds run in ten parts, each with its own timeout. So a strategy that hangs fails the test, but a slow machine doesn't.
       for (let part = 0; part < 10; part += 1)
         await arena.inTheEnd(
           'all rounds end',
@@ -124,7 +124,9 @@ interface CountTotals {
   readonly staleTokens: readonly unknown[];
 }
 
-/** Four contenders count together, with several calls each, under two keys. */
+/**
+ * Lets four clients increment two counters at the same time, each counter under its own key. Returns the lost updates and other violations.
+ */
 async function count(arena: Arena, lock: CountPlan['lock']): Promise<CountTotals> {
   const folder = mkdtempSync(join(tmpdir(), 'nestjs-distributed-lock-contract-'));
   try {
@@ -179,7 +181,7 @@ function similarKeys(arena: Arena): readonly (readonly [string, string])[] {
     [`${key}:{1}`, `${key}:1`],
     [`${key}:a`, `${key}:a:a`],
     [`${key}:%3A`, `${key}::`],
-    // The same letter, written in two ways.
+    // The letter é in its composed and its decomposed Unicode form.
     [`${key}:\u00e9`, `${key}:e\u0301`],
     [`${long}1`, `${long}2`],
   ];

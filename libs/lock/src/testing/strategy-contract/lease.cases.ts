@@ -4,7 +4,7 @@ import { eventually, promise, promiseEqual, SCALE } from './assertions.js';
 import { type ContractCase, everyStrategy, sharedStrategies, withHoldAtLeast } from './contract-case.js';
 
 const WAITERS = 8;
-/** No case waits for its end. */
+/** A `holdAtLeast` in milliseconds that is long enough not to end during a test. */
 const LONG_HOLD = 10_000;
 const RACES = 100 * SCALE;
 
@@ -32,7 +32,8 @@ export const leaseCases: readonly ContractCase[] = [
       promiseEqual('all waiters get the lock', records.length, WAITERS);
       const [first] = records;
       const leaseEnds = at + remaining;
-      // All processes have the same clock, cut to milliseconds.
+      // The times of different processes can be compared, because all come from this machine's `Date.now()`. That clock has whole
+      // milliseconds, so the lease's end is rounded down.
       const inTime = Number(first?.grantedAt) >= Math.floor(leaseEnds);
       promise('no waiter gets the lock before the lease expires', inTime, { leaseEnds, first });
       checkHolds(arena, records);
@@ -64,7 +65,8 @@ export const leaseCases: readonly ContractCase[] = [
       const { at: released } = await next.release();
       const last = await arena.soon('the waiter gets the lock', late.granted);
       if (arena.traits.order === 'process' && last.at < released) {
-        // Where a lock is a transaction, it ended with its connection, and the waiter reads that after the grant.
+        // With a strategy such as `typeormLock()`, the paused waiter got the lock, and lost it when the database closed its idle
+        // connection. After resuming, the waiter reads the grant first and the closed connection next, so its signal must abort.
         const isLost = async (): Promise<boolean> => (await last.state()).aborted;
         await eventually('the signal of the waiter aborts', arena.patience, isLost);
       } else {
@@ -96,7 +98,8 @@ export const leaseCases: readonly ContractCase[] = [
           released: await arena.soon('the next gets the first lock', released),
           extended: await arena.soon('the next gets the second lock', extended),
         };
-        // The first thing that the holder reads when it runs again, before or after it notices its loss.
+        // These two commands are sent while the holder's process is paused. It runs them as soon as it resumes, which may be before or
+        // after it notices that its locks are lost.
         release = late.released.release();
         extension = codeOf(late.extended.extend(arena.ttl));
       } finally {
@@ -205,7 +208,7 @@ export const leaseCases: readonly ContractCase[] = [
         const records = await serveAll(arena, waiting);
         promiseEqual('the waiters get the lock afterwards', records.length, waiting.length);
         const waited = Number(records[0]?.grantedAt) - askedAt;
-        // All processes have the same clock, cut to milliseconds.
+        // The check allows two milliseconds less, because the times come from `Date.now()`, which drops fractions of a millisecond.
         promise('no waiter gets the lock before', waited >= holdAtLeast - 2, { waited });
         const { aborted } = await lock.state();
         promise('a release is no loss, even if the lock is kept', !aborted);
@@ -261,7 +264,8 @@ async function renews(arena: Arena, tries = 3): Promise<void> {
   const next = other.attempt(key, { ttl: arena.ttl });
   const outcome = await other.attempt(key, { waitTime: 1.6 * arena.ttl, ttl: arena.ttl }).outcome();
   const state = await lock.state();
-  // The machine was too busy to run the holder, so the lease was not renewed.
+  // The test is repeated if the holder's event loop stalled. The lease then expired because the machine was too busy to renew it, which is
+  // not the strategy's fault.
   if (state.aborted && state.stall > arena.ttl / 3 && tries > 1) {
     await arena.clear();
     return renews(arena, tries - 1);
@@ -276,7 +280,7 @@ async function renews(arena: Arena, tries = 3): Promise<void> {
   await later.release();
 }
 
-/** The holder still has its lock: others find it busy, its signal is not aborted, and it can extend its lease. */
+/** Asserts that the holder still has its lock: others find it busy, its signal is not aborted, and it can extend its lease. */
 async function isUnharmed(other: Contender, holder: HeldLock, key: string): Promise<void> {
   promiseEqual('the lock of the later holder is busy', await other.probe(key), 'LOCK_BUSY');
   await holder.extend(1_000);

@@ -105,7 +105,7 @@ export const limitsCases: readonly ContractCase[] = [
         const readyAfter = Date.now() - askedAt;
         const [, late] = await line.granted(1, 2);
         const waited = Number(late?.at) - askedAt;
-        // All processes have the same clock, cut to milliseconds.
+        // The check allows two milliseconds less, because the times come from `Date.now()`, which drops fractions of a millisecond.
         promise('only the other place is free before holdAtLeast', waited >= holdAtLeast - 2, { waited });
         return readyAfter;
       });
@@ -157,7 +157,10 @@ export const limitsCases: readonly ContractCase[] = [
   },
 ];
 
-/** Calls for one lock. Each is seen to hold it or to wait for it before the next one comes. */
+/**
+ * A queue of calls for one lock, in a known order. `join` waits until a call holds the lock or waits for it, before the test adds the next
+ * call.
+ */
 class Line {
   readonly key: string;
   private readonly attempts: Attempt[] = [];
@@ -176,18 +179,19 @@ class Line {
     return attempt;
   }
 
-  /** The locks of `count` neighbours, which all get it without a further release. */
+  /** Waits until `count` consecutive calls, from the index `from` on, have all got the lock, and returns their locks. */
   granted(from: number, count: number): Promise<readonly HeldLock[]> {
     const locks = this.attempts.slice(from, from + count).map(({ granted }) => granted);
     return this.arena.soon(`${locks.length} calls from ${from} on get the lock`, Promise.all(locks));
   }
 
-  /** Only the first `count` calls have got the lock, or given up. */
+  /** Asserts that exactly `count` calls have got the lock or given up, and that all others still wait. */
   async expectGranted(
     count: number,
     contenders = this.attempts.map(({ contender }) => contender),
   ): Promise<void> {
-    // A grant has most likely arrived when the store has responded to a later request of the same contender.
+    // First sends each client on a round trip to the store. If the store has wrongly granted a lock, that grant has most likely arrived by
+    // the time of the response.
     await Promise.all([...new Set(contenders)].map((contender) => contender.inspect(this.key)));
     promiseEqual('no other call gets the lock', this.attempts.filter(({ settled }) => settled).length, count);
   }

@@ -1,4 +1,4 @@
-/** Runs a contender in a child process, so that the cases can test what happens when a holder is killed or paused. */
+/** Runs a contender (a client that competes for locks) in a child process, so that tests can kill or pause a holder. */
 import { type ChildProcess, fork, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { Contender, ContenderError, type ContenderChannel } from './contender.js';
@@ -6,10 +6,13 @@ import type { ContenderMessage, ContenderRequest } from './contender-host.js';
 import { within } from './assertions.js';
 import type { WorkerFile } from './strategy-under-test.js';
 
-/** How long a worker may take to start, in milliseconds: a slow machine compiles TypeScript here. */
+/**
+ * How long a worker process may take to start, in milliseconds. It is long, because the worker may first have to compile TypeScript on a
+ * slow machine.
+ */
 const START_LIMIT = 60_000;
 
-/** A contender in a process of its own, which can be killed and paused. */
+/** A client that competes for locks from a child process, which a test can kill or pause. */
 export class ProcessContender extends Contender {
   /** @param patience - milliseconds that the strategy may take to close, and then the process to end */
   static async start(worker: WorkerFile, patience: number): Promise<ProcessContender> {
@@ -35,13 +38,20 @@ export class ProcessContender extends Contender {
     await this.line.gone;
   }
 
-  /** Kills the process after its case. A failed case handles no more errors, so its open questions get none. */
+  /**
+   * Kills the process after a test, and leaves its pending commands unanswered. Rejecting them would cause unhandled rejections, because a
+   * failed test no longer awaits them.
+   */
   async abandon(): Promise<void> {
     this.line.forgetQuestions();
     await this.kill();
   }
 
-  /** @returns a function that resumes the process. */
+  /**
+   * Pauses the child process with SIGSTOP.
+   *
+   * @returns a function that resumes the process.
+   */
   pause(): Promise<() => Promise<void>> {
     return pauseProcess(this.line.child);
   }
@@ -60,15 +70,15 @@ export class ProcessContender extends Contender {
 }
 
 /**
- * Pauses a process with SIGSTOP, by a shell. The shell resumes it when the returned function is called, or when this
- * process ends: a paused process would never end by itself.
+ * Pauses a process with SIGSTOP, which a helper shell sends. The shell also resumes the process if the test process dies, because a paused
+ * process would never end by itself.
  *
- * @returns a function that resumes it.
+ * @returns a function that resumes the process.
  */
 export async function pauseProcess({ pid }: ChildProcess): Promise<() => Promise<void>> {
   const shell = spawn('/bin/sh', ['-c', PAUSE, 'pause', String(pid)], { stdio: ['pipe', 'pipe', 'ignore'] });
   const ended = once(shell, 'exit');
-  // The shell ends at once if the process has ended.
+  // Waits until the shell reports that the process is paused. If the process has already ended, the shell exits instead.
   await Promise.race([once(shell.stdout, 'data'), ended]);
   return async () => {
     shell.stdin.end();
@@ -93,7 +103,7 @@ class ProcessLine implements ContenderChannel {
     this.child = fork(file, [], {
       execArgv: [...execArgv],
       env: { ...process.env, ...env?.() },
-      // JSON would lose Infinity and undefined.
+      // Messages are sent as structured clones, because JSON would lose `Infinity` and `undefined`.
       serialization: 'advanced',
       stdio: ['ignore', 'ignore', 'pipe', 'ipc'],
     });

@@ -12,17 +12,20 @@ import type { StrategyUnderTest } from './strategy-under-test.js';
 const DEFAULT_PATIENCE = 15_000;
 const DEFAULT_TTL = 1_200;
 
-/** Milliseconds that a waiter gets to arrive if no `inspect` shows it. */
+/** How many milliseconds a test sleeps to let a waiter reach the store, if the strategy's `inspect` can't show that it has arrived. */
 const UNSEEN_ARRIVAL = 100;
 
-/** What the cases work with: contenders, applications and keys, on the strategy under test. */
+/**
+ * The fixture of the strategy tests. It provides fresh keys, Nest applications and contenders (clients that compete for locks), all on the
+ * strategy under test.
+ */
 export class Arena {
   readonly traits: LockTraits;
-  /** Milliseconds until a case gives up on something that must happen. */
+  /** How many milliseconds a test waits for something that must happen, before it fails. */
   readonly patience: number;
   /** The `ttl` of leases that are meant to expire. */
   readonly ttl: number;
-  /** @internal Why the running case has shown nothing. Its test is then reported as not run. */
+  /** @internal Set to the reason if the running test could prove nothing. The test is then reported as not run. */
   inconclusive: string | undefined;
   private readonly usedKeys: string[] = [];
   private locals: LocalContender[] = [];
@@ -40,7 +43,7 @@ export class Arena {
     return this.usedKeys;
   }
 
-  /** A new key. */
+  /** Returns a lock key that no other test has used. */
   key(label: string): string {
     const key = `contract:${label}:${randomBytes(6).toString('hex')}`;
     this.usedKeys.push(key);
@@ -61,12 +64,15 @@ export class Arena {
     return [one, two ?? one];
   }
 
-  /** @internal An application that the case closes itself. */
+  /** @internal Starts a separate Nest application, which the test must close itself. */
   openApplication(): Promise<ContractApplication> {
     return openApplication(this.subject.create);
   }
 
-  /** Contenders in processes of their own for a `shared` strategy, else in this process. */
+  /**
+   * Returns `count` clients that compete for locks. They run in child processes if the strategy shares its locks between processes, and
+   * otherwise in this process.
+   */
   async contenders<Count extends 1 | 2 | 3 | 4>(count: Count): Promise<Several<Contender, Count>> {
     if (this.traits.scope === 'shared') return this.processContenders(count);
     while (this.locals.length < count) {
@@ -76,7 +82,7 @@ export class Arena {
     return this.locals.slice(0, count) as unknown as Several<Contender, Count>;
   }
 
-  /** Contenders that can be killed and paused. */
+  /** Returns `count` competing clients in child processes, which a test can kill or pause. */
   async processContenders<Count extends 1 | 2 | 3 | 4>(
     count: Count,
   ): Promise<Several<ProcessContender, Count>> {
@@ -91,15 +97,15 @@ export class Arena {
     const started = await Promise.allSettled(
       Array.from({ length: missing }, () => ProcessContender.start(worker, this.patience)),
     );
-    // If one fails, the others are still ended with the rest.
+    // All processes that did start are recorded before a failure is thrown, so that the cleanup ends them too.
     for (const start of started) if (start.status === 'fulfilled') this.processes.push(start.value);
     for (const start of started) if (start.status === 'rejected') throw start.reason;
     return this.processes.slice(0, count) as unknown as Several<ProcessContender, Count>;
   }
 
   /**
-   * Resolves when the last attempt waits, so that the next one comes after it. Only a strategy with a strict order must
-   * know the waiters of other contenders.
+   * Resolves when the last of these lock requests is waiting, so that the test's next request queues behind it. The waiters of other
+   * clients are counted only if the strategy has a strict order, because other strategies need not know them.
    */
   async untilLastWaits(key: string, attempts: readonly Attempt[]): Promise<void> {
     const contender = attempts.at(-1)?.contender;
@@ -116,7 +122,8 @@ export class Arena {
   }
 
   /**
-   * Resolves when the strategy knows this many waiters. One without order need not know them, so they get time to arrive.
+   * Resolves when the strategy's `inspect` shows at least `count()` waiters. If the strategy has no `inspect` or doesn't order its waiters,
+   * this just sleeps briefly to let them arrive.
    *
    * @param count - called again and again, because waiters may give up meanwhile
    */
@@ -128,12 +135,12 @@ export class Arena {
     });
   }
 
-  /** The promise's result, if it comes before the timeout `patience`. */
+  /** Resolves to the result of `pending`, or fails the test if that takes longer than the suite's timeout (`patience`). */
   soon<T>(what: string, pending: Promise<T>): Promise<T> {
     return within(what, this.patience, pending);
   }
 
-  /** As {@link soon}, for work that repeats itself. */
+  /** Like {@link soon}, but with a much longer timeout, for work that runs many rounds. */
   inTheEnd<T>(what: string, pending: Promise<T>): Promise<T> {
     return within(what, 4 * SCALE * this.patience, pending);
   }
@@ -146,7 +153,9 @@ export class Arena {
     );
   }
 
-  /** Ends all contenders by force: a broken strategy may never close. */
+  /**
+   * Kills all child processes, and doesn't wait for the strategies in this process to close. A broken strategy may never finish closing.
+   */
   async abandon(): Promise<void> {
     void Promise.allSettled([...this.locals.slice(0, 1), ...this.opened].map((each) => each.close()));
     this.opened = [];
@@ -155,7 +164,7 @@ export class Arena {
     this.processes = [];
   }
 
-  /** Closes all strategies. The processes must end by themselves then. */
+  /** Closes all strategies, and fails if a child process doesn't end by itself afterwards. */
   async close(): Promise<void> {
     const [first] = this.locals;
     const closed = await Promise.allSettled([
@@ -175,12 +184,15 @@ export class Arena {
   }
 }
 
-/** Sees the waiters of a lock: a contender, or the service of an application. */
+/** Anything that can inspect a lock and its waiters: a test's client, or the `LockService` of an application. */
 interface Observer {
   inspect(key: string): Promise<LockState | undefined>;
 }
 
-/** `LockService.inspect` throws this error if the strategy has no `inspect`. */
+/**
+ * Turns the `LockConfigurationError` that `LockService.inspect` throws for a strategy without `inspect` into undefined. Other errors are
+ * rethrown.
+ */
 function withoutInspect(error: unknown): undefined {
   if (!(error instanceof LockConfigurationError)) throw error;
 }
@@ -198,17 +210,20 @@ const HOLD = 3;
 
 /** When a waiter held the lock. */
 export interface HoldRecord {
-  /** Its position in the order of arrival. */
+  /** The waiter's position in the order of arrival, from 0. */
   readonly arrival: number;
-  /** Which of the contenders it was. */
+  /** The index of the competing client that the waiter belongs to. */
   readonly contender: number;
   readonly token: number | undefined;
   readonly grantedAt: number;
-  /** When its release began. */
+  /** When the waiter began to release the lock, by `Date.now()`. */
   readonly releasedAt: number;
 }
 
-/** Lets the contenders wait for a lock in this order: each is seen waiting before the next one comes. */
+/**
+ * Makes these clients request the lock one after another. Each request is waiting before the next is sent, so their order of arrival is
+ * known.
+ */
 export async function queueUp(
   arena: Arena,
   key: string,
@@ -247,7 +262,10 @@ async function lockOrBusy(attempt: Attempt): Promise<HeldLock | undefined> {
   return outcome === 'granted' ? attempt.granted : undefined;
 }
 
-/** One holder at a time, in the order that the traits promise, with rising tokens if the traits promise them. */
+/**
+ * Asserts that the lock had one holder at a time. If the strategy's traits promise it, this also asserts that waiters were served in order,
+ * and that fencing tokens rose.
+ */
 export function checkHolds({ traits }: Arena, records: readonly HoldRecord[]): void {
   for (const [index, record] of records.entries()) {
     const earlier = records[index - 1];

@@ -4,7 +4,7 @@ import type { Arena } from './test-arena.js';
 import { outcomeOf, eventually, promise, promiseEqual } from './assertions.js';
 import { type ContractCase, everyStrategy } from './contract-case.js';
 
-/** Milliseconds. No case waits for its end. */
+/** A duration in milliseconds that is long enough not to end during a test. */
 const LONG = 60_000;
 
 /** The cases that test `forceRelease(key, { token })`. A strategy without `forceReleaseByToken` passes, because the library then throws. */
@@ -32,7 +32,10 @@ async function refuses(calls: Calls): Promise<void> {
   await calls.isUnharmed(holder);
 }
 
-/** The waiters are of one process, because a strategy may hand the lock off among them without telling its store. */
+/**
+ * Checks that a forced release by token frees only the holder with that token, as the lock passes from waiter to waiter. All waiters are in
+ * one process, because a strategy may pass the lock on within a process without telling its store.
+ */
 async function servesNeighbours(calls: Calls): Promise<void> {
   calls.request({ holdAtLeast: LONG });
   const first = await calls.next();
@@ -58,7 +61,7 @@ async function keepsReaders(calls: Calls): Promise<void> {
   await calls.isLate(one, other);
 }
 
-/** Calls of one application for one key, and another application that ends them. */
+/** A test helper that requests one key several times in one application, and releases those locks by force from a second application. */
 class Calls {
   private readonly granted: Lease[] = [];
   private readonly requested: Promise<Lease>[] = [];
@@ -90,7 +93,10 @@ class Calls {
     return this.granted.shift() as Lease;
   }
 
-  /** Passes the token as text, as a message may have it. */
+  /**
+   * Releases the lock by force from the second application. The token is passed as a string, as it would be if it was copied from a
+   * message.
+   */
   force(token: number | undefined): Promise<boolean> {
     return this.arena.soon('forceRelease ends', this.other.forceRelease(this.key, { token: String(token) }));
   }
@@ -107,7 +113,10 @@ class Calls {
     await this.isUnharmed(holder);
   }
 
-  /** Doesn't extend the lease, because that would end a batch of `redisLock()`. */
+  /**
+   * Asserts that the holder still has its lock. This doesn't try `extend()`, because `redisLock()` would then stop passing the lock on
+   * within the process, which is the behaviour under test.
+   */
   async isUnharmed(holder: Lease): Promise<void> {
     const probe = await this.other.tryAcquire(this.key);
     await probe?.release();

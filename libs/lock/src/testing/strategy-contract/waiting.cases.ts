@@ -8,7 +8,10 @@ const WAIT = 200;
 const LATEST = 500;
 const WAITERS = 50;
 const PROBES = 20;
-/** On a fast machine all waiters have arrived by then, and short waits end while the lock is handed off. */
+/**
+ * The `waitTime` of the waiters that are meant to give up. On a fast machine, all waiters have queued by the time it ends, so some of them
+ * give up just while the lock is being passed on.
+ */
 const SHORT_WAIT = 1_000;
 
 /** The cases that test how a wait ends, and which waiter comes next. */
@@ -103,7 +106,8 @@ export const waitingCases: readonly ContractCase[] = [
 
       const { at: released } = await lock.release();
       const records = await serveAll(arena, [first, last]);
-      // A lease outlasts the timeout `patience`: a lock that waits for the dead process to lose its lease fails here.
+      // The strategy must skip the killed waiter at once. If it gave that waiter the lock, the test would time out, because the lease is
+      // longer than the test's timeout.
       promiseEqual('both remaining waiters get the lock', records.length, 2);
       const inTurn = records.every(({ grantedAt }) => grantedAt >= released);
       promise('no waiter gets the lock before its release', inTurn, records);
@@ -120,7 +124,7 @@ async function serveMany(arena: Arena): Promise<void> {
     arena,
     key,
     Array.from({ length: WAITERS }, (_, arrival) => contenders[arrival % 3] ?? contenders[0]),
-    // Every third waits for a short time only. The shift spreads them over all contenders.
+    // Every third waiter gives up after a short time. Adding `arrival / 3` spreads those waiters over all three clients.
     (arrival) => ((arrival + Math.floor(arrival / 3)) % 3 === 0 ? { waitTime: SHORT_WAIT } : {}),
   );
   const settled = (): readonly Attempt[] => attempts.filter((attempt) => attempt.settled);
@@ -134,14 +138,17 @@ async function serveMany(arena: Arena): Promise<void> {
   checkHolds(arena, records);
 }
 
-/** Kills the process of a contender. One in this process can only abort its call. */
+/** Makes a waiter disappear, by killing its process. If the waiter runs in the test's own process, its request is aborted instead. */
 async function leave(contender: Contender, attempt: Attempt): Promise<void> {
   if (contender instanceof ProcessContender) return contender.kill();
   await attempt.abort();
   await attempt.outcome();
 }
 
-/** A call that gave up must not get the lock later: it would keep it for a lease, which outlasts the timeout `patience`. */
+/**
+ * Asserts that the lock is free, and so was not granted to a call that had already given up. Such a call would keep the lock for a whole
+ * lease, which is longer than the test's timeout.
+ */
 async function isFree(arena: Arena, contender: Contender, key: string): Promise<void> {
   const lock = await arena.soon('the lock is free for the next', contender.acquire(key));
   await lock.release();

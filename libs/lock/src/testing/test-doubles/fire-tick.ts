@@ -15,8 +15,8 @@ import type { TestTick } from '../../nest/schedules/ticks/tick-job-runner.js';
  */
 export interface FireTickOptions {
   /**
-   * Makes it a tick that no server was up for, and that the applications find this much later: milliseconds, or text such as
-   * `'30m'`. It then runs only if the job would catch it up.
+   * Simulates a missed run: the scheduled time passed while no server was up, and the applications notice it this much later. The value is
+   * milliseconds, or text such as `'30m'`. The job then runs only if it would catch up on such a run.
    */
   readonly late?: number | string;
 }
@@ -72,7 +72,10 @@ async function fire(instance: object, method: string, tick: TestTick): Promise<v
   else if (tick.late === undefined) await call();
 }
 
-/** It lies before 1970, so it is no tick of a schedule, and is over by any clock. It is random, because a real store outlives a test. */
+/**
+ * Makes up a scheduled time (a tick) for a test. The time lies before 1970, so it can't collide with a real schedule, and is in the past by
+ * any clock. It is random, because a real store would remember the ticks of earlier tests.
+ */
 function newTick(late: number | undefined): TestTick {
   const until = -randomInt(1, 2 ** 47);
   return { at: until - 1, until, isTest: true, late };

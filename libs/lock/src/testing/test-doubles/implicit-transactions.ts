@@ -1,7 +1,7 @@
 /**
- * The lock of `typeormLock()` is a transaction, and that of `TestLocks` is none. So under `replaceLocks`, a call that has that strategy
- * in production runs as if it had the option `transaction`. The option's value names a **route**: the transactions that the call
- * runs in, the outermost first.
+ * Keeps the transactions of `typeormLock()` in tests. In production, its lock is a transaction, but the in-memory locks that `replaceLocks`
+ * puts in its place have none. So a call that would use `typeormLock()` runs as if it had the option `transaction`. The option's value is
+ * the name of a **route**: the list of transactions that the call runs in, the outermost first.
  */
 import { metadataOf } from '../../contracts/internal/factory-metadata.js';
 import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
@@ -19,28 +19,31 @@ import type { CallSpec } from '../../core/call/call-spec.js';
 import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
 import { lenientOnSqlite, SQLITE_TYPES } from './sqlite-transactions.js';
 
-/** One transaction of a route. */
+/** One of the nested transactions in which a call runs during a test. */
 interface Step {
   readonly transactions: LockTransactions;
   readonly dataSource?: string;
 }
 
-/** What {@link ImplicitTransactions} work with. */
+/** The parts of the application under test that {@link ImplicitTransactions} needs. */
 export interface ImplicitTransactionsParts {
-  /** The strategies of production. */
+  /** The factories of the strategies that the application uses in production, by name. */
   readonly factories: Readonly<Record<string, LockStrategyFactory>>;
   readonly strategies: LockStrategyProvider;
-  /** The `transactions` of the application. */
+  /** The `transactions` that the application has given to `LockModule`, if any. */
   readonly configured: LockTransactions | undefined;
   readonly get: StrategyContext['get'];
 }
 
 const TYPES: readonly string[] = ['postgres', 'mysql', 'mariadb', ...SQLITE_TYPES];
 
-/** The configured transactions, and those that the replaced strategies would have begun. */
+/**
+ * Runs the transactions of calls under `replaceLocks`: those that the application has configured, and those that the replaced
+ * `typeormLock()` would have begun by itself.
+ */
 export class ImplicitTransactions extends LockTransactions {
   private readonly byStrategy = new Map<string, LockTransactions>();
-  /** The names of strategies by the resources that they claim in production. */
+  /** For each resource (the first segment of a key), the name of the production strategy that lists it in its option `resources`. */
   private readonly claims = new Map<string, string>();
   private readonly configured: LockTransactions;
   private readonly routes = new Map<string | undefined, readonly Step[]>();
@@ -49,22 +52,25 @@ export class ImplicitTransactions extends LockTransactions {
     super();
     this.configured = app.configured ?? new MissingTransactions();
     for (const [strategy, factory] of Object.entries(app.factories)) {
-      // A function of the application around a strategy hides this metadata. The keys of that strategy's `resources` then get the default
-      // strategy's settings, and may lose their transaction.
+      // If the application wraps a strategy's factory in a function of its own, this metadata is missing. The keys of that strategy's
+      // `resources` are then treated like those of the default strategy, and may run without their transaction in tests.
       const { resources = [], transactions } = metadataOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);
       if (transactions !== undefined) this.byStrategy.set(strategy, transactions({ strategy, get: app.get }));
     }
   }
 
-  /** Whether a strategy of production is `typeormLock()`. */
+  /** Whether the application uses `typeormLock()` in production. Otherwise no call has an implicit transaction. */
   get isNeeded(): boolean {
     return this.byStrategy.size > 0;
   }
 
-  /** The name of the call's route. Undefined if it has no implicit transaction. */
+  /**
+   * Works out which transactions the call would have in production, and returns the name under which {@link run} finds that list. Undefined
+   * if `typeormLock()` would begin no transaction for the call.
+   */
   routeOf({ keys }: CallSpec, options: ResolvedLockOptions): string | undefined {
-    // `typeormLock()` has no shared locks.
+    // A lock with several holders gets no implicit transaction, because `typeormLock()` doesn't support such locks.
     if (options.limit !== undefined) return undefined;
     const names = [...new Set(keys.map((key) => this.strategyOf(key, options)))].sort();
     const usable = names.flatMap((name) => {
@@ -96,7 +102,10 @@ export class ImplicitTransactions extends LockTransactions {
     return steps.some(({ transactions, dataSource }) => transactions.isActive(dataSource));
   }
 
-  /** `TestLocks` claim no resources, so the provider alone would choose the default strategy. */
+  /**
+   * The name of the strategy that would lock this key in production. The production strategies' option `resources` is looked up here,
+   * because the `TestLocks` that replace them don't have it.
+   */
   private strategyOf(key: string, { strategy }: ResolvedLockOptions): string {
     const name = this.app.strategies.nameFor(key, strategy);
     if (strategy !== undefined || name !== DEFAULT_STRATEGY) return name;

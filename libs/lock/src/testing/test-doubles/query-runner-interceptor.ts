@@ -10,18 +10,24 @@ import { addContext } from '../../core/context/ambient-contexts.js';
 type Send = () => Promise<unknown>;
 type User = Pick<CallInTest, 'use'>;
 
-/** The call of the running code, for each data source's runner. */
+/** For each query runner that a test shares, the locked call to which the currently running code belongs. */
 const users = new AsyncLocalStorage<ReadonlyMap<TestRunner, User | undefined> | undefined>();
 
 export class QueryRunnerInterceptor {
-  /** The code in `outsideLocks()` belongs to no call. It works only while it has this reference. */
+  /**
+   * Makes the code inside `outsideLocks()` belong to no locked call. This field must keep the reference, because the registry of contexts
+   * holds it only weakly.
+   */
   readonly context = addContext({ leave: (work) => users.run(undefined, work) });
   private calls = 0;
   private restores: readonly (() => void)[] = [];
 
   constructor(private readonly runner: TestRunner) {}
 
-  /** The runner's methods are wrapped only while calls run. */
+  /**
+   * Runs a locked call's work, and passes each use of the query runner in it to `user`. The runner's methods are wrapped only while at
+   * least one call runs.
+   */
   async during<T>(user: User, work: () => Promise<T>): Promise<T> {
     if ((this.calls += 1) === 1) this.wrapAll();
     try {
@@ -45,7 +51,8 @@ export class QueryRunnerInterceptor {
       wrap(runner, 'query', (send, sql) => this.use(send, typeof sql === 'string' ? sql : undefined)),
       wrap(runner, 'stream', (send) => this.use(send)),
       wrap(runner, 'connect', (send) => this.use(send)),
-      // At its first statement, a nested transaction has numbered its savepoint already, and keeps the queries of other calls waiting.
+      // The start of a nested TypeORM transaction is intercepted at its event, because its first statement would be too late. By then, the
+      // transaction has already numbered its savepoint, and keeps the queries of other calls waiting.
       wrap(runner.broadcaster, 'broadcast', (send, event) =>
         event === 'BeforeTransactionStart' ? this.use(send) : send(),
       ),

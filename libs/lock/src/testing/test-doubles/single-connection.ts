@@ -1,10 +1,10 @@
 /**
- * The transactions of calls in a test whose queries all use one connection. Every query joins the open transaction by itself. For the
- * same reason, calls take **turns**: one transaction at a time, and inside it one savepoint at a time. Otherwise a rollback would undo
- * another call's writes.
+ * Runs the transactions of locked calls in a test whose queries all use one connection, as with SQLite. Every query is then part of
+ * whichever transaction is open. So calls must take **turns**: only one has a transaction at a time, and inside it only one has a savepoint
+ * at a time. Otherwise a rollback would undo another call's writes.
  *
- * Inside a transaction that the test begins, all queries share one connection too, and nothing is committed. So tests of parallel calls, or
- * of `typeormLock()`, must empty their tables instead.
+ * The same applies if a test wraps everything in a transaction of its own, in which nothing is committed. So tests of parallel calls, or of
+ * `typeormLock()`, must empty their tables instead of using such a transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { FifoMutex } from '../../utils/fifo-mutex.js';
@@ -19,20 +19,26 @@ export interface OpenLevel {
   rollBack(): Promise<void>;
 }
 
-/** How long a call waits for its turn. The default `waitTime` of `typeormTransactions()`. */
+/**
+ * How long a call waits for other calls' transactions on the single connection to end, before it fails. It equals the default `waitTime` of
+ * `typeormTransactions()`.
+ */
 const MAX_WAIT_MS = 15_000;
 
-/** How long a lenient call waits for one other transaction. Well below the time limit of a test. */
+/**
+ * How long a call with `isLenient` waits for one other transaction to end, before it runs without a transaction of its own. This is well
+ * below the usual timeout of a test.
+ */
 const MAX_LENIENT_WAIT_MS = 1_000;
 
-/** The connection, or a transaction or savepoint on it. */
+/** One level of nesting on the single connection: the connection itself, a transaction, or a savepoint. */
 interface Level {
-  /** Gives the turn to one of the calls directly inside it. */
+  /** A mutex that lets only one call at a time open a transaction or savepoint directly inside this one. */
   readonly turns: FifoMutex;
-  /** Undefined for the connection. */
+  /** The enclosing savepoint, transaction or connection. Undefined for the connection itself. */
   readonly outer?: Level;
   isOver: boolean;
-  /** How many transactions or savepoints have begun directly inside it. */
+  /** How many transactions or savepoints have begun directly inside this one. A waiting call reads from it whether the queue is moving. */
   begun: number;
 }
 
@@ -40,7 +46,10 @@ interface Level {
 export class SingleConnection {
   private readonly root: Level = { turns: new FifoMutex(), isOver: false, begun: 0 };
   private readonly current = new AsyncLocalStorage<Level>();
-  /** Makes a call from `outsideLocks` wait for a transaction of its own. It works only while it has this reference. */
+  /**
+   * Makes a call inside `outsideLocks()` wait for a transaction of its own, instead of joining its caller's. This field must keep the
+   * reference, because the registry of contexts holds it only weakly.
+   */
   readonly context = addContext({ leave: (work) => this.current.run(this.root, work) });
 
   /**
@@ -56,14 +65,22 @@ export class SingleConnection {
     return this.level !== this.root;
   }
 
-  /** The innermost open level around the running code. An un-awaited call can outlive its caller's. */
+  /**
+   * The innermost transaction or savepoint around the running code that is still open, or else the connection. Ended ones are skipped,
+   * because a call that is not awaited can outlive its caller's transaction.
+   */
   private get level(): Level {
     let level = this.current.getStore();
     while (level?.isOver === true) level = level.outer;
     return level ?? this.root;
   }
 
-  /** @param isLenient - whether the work runs without a transaction of its own if another one doesn't end */
+  /**
+   * Runs the work in a transaction or savepoint, once the other calls at the same depth have ended theirs.
+   *
+   * @param isLenient - what happens if another call's transaction doesn't end in time. If true, the work runs without a transaction of its
+   *   own. If false, the call fails.
+   */
   async run<T>(request: TransactionRequest, work: () => Promise<T>, isLenient: boolean): Promise<T> {
     const outer = this.level;
     const { begun } = outer;
@@ -91,14 +108,17 @@ export class SingleConnection {
       await transaction.commit();
       return result;
     } catch (error) {
-      // SQLite itself rolls back after some errors.
+      // An error of the rollback is ignored, because SQLite has already rolled back by itself after some errors.
       await transaction.rollBack().catch(() => undefined);
       throw error;
     }
   }
 }
 
-/** Waits for the calls inside it, because TypeORM ends the newest savepoint first. */
+/**
+ * Marks a transaction or savepoint as ended, after waiting for the calls that are nested in it. TypeORM always ends the newest savepoint,
+ * so an earlier commit would end that of a nested call.
+ */
 async function closeLevel(level: Level): Promise<void> {
   await level.turns.enter({ waitTime: Infinity });
   level.isOver = true;

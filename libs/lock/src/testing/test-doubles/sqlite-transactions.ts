@@ -1,12 +1,12 @@
 /**
- * `typeormTransactions()` on SQLite, for tests. Production refuses SQLite, because servers can't share its locks. `TestLocks` need
- * no lock table and no fence, so a plain transaction is enough.
+ * Makes `typeormTransactions()` work on SQLite in tests. In production, the library rejects SQLite, because several servers can't share its
+ * locks. `TestLocks` need no lock table and no check of fencing tokens, so a plain transaction is enough.
  *
  * Rollbacks and savepoints work, but TypeORM has only one connection to SQLite:
- * - A second call fails with `LockUnavailableError` after 15 seconds, whatever its key. It keeps its lock meanwhile, so the two deadlock
- *   if the running call makes a nested call for that key.
- * - With `typeormLock()`, a call waits only one second. It then warns, and runs inside the other call's transaction. With `transaction:
- *   true`, it gets the full wait.
+ * - While one call has a transaction, a second call waits, whatever its key, and fails with `LockUnavailableError` after 15 seconds. The
+ *   second call keeps its lock meanwhile. So the two deadlock if the first call makes a nested call for the second call's key.
+ * - A call that has its transaction only from `typeormLock()` waits just one second. It then logs a warning, and runs inside the other
+ *   call's transaction. If it also has `transaction: true`, it waits the full 15 seconds.
  * - Unrelated queries run in the open transaction, and see its uncommitted rows.
  */
 import {
@@ -29,7 +29,10 @@ interface SqliteSource {
 
 export const SQLITE_TYPES: readonly string[] = ['sqlite', 'better-sqlite3', 'sqljs'];
 
-/** By data source, because several applications of a test may have the same. */
+/**
+ * The queue of transactions for each SQLite data source. It is kept per data source and not per application, because several applications
+ * of a test may share a data source.
+ */
 const connections = new WeakMap<SqliteSource, SingleConnection>();
 
 async function begin(source: SqliteSource): Promise<OpenLevel> {
@@ -38,7 +41,10 @@ async function begin(source: SqliteSource): Promise<OpenLevel> {
   return { commit: () => runner.commitTransaction(), rollBack: () => runner.rollbackTransaction() };
 }
 
-/** The configured transactions, except on SQLite and in a transaction that the test begins. */
+/**
+ * Wraps the application's `transactions` for tests. It handles two cases itself: a data source on SQLite, and a test that runs inside a
+ * transaction of its own. Everything else is delegated.
+ */
 class SqliteTransactions extends LockTransactions {
   constructor(
     private readonly configured: LockTransactions,
@@ -87,12 +93,18 @@ class SqliteTransactions extends LockTransactions {
   }
 }
 
-/** Lets the transactions of `typeormLock()` work on SQLite. Its calls of different keys must not block each other for good. */
+/**
+ * Lets the transactions of `typeormLock()` work on SQLite, which has only one connection. A call that can't get the connection soon runs
+ * without a transaction of its own, because calls with different keys must not block each other for ever.
+ */
 export function lenientOnSqlite(transactions: LockTransactions): LockTransactions {
   return new SqliteTransactions(transactions, true);
 }
 
-/** Lets the `transactions` of an application work on SQLite, if they are TypeORM's. Those of Prisma and Drizzle accept SQLite and mocks. */
+/**
+ * Lets an application's `transactions` work on SQLite in tests. TypeORM's transactions are wrapped for that. Those of Prisma and Drizzle
+ * are told to accept SQLite and mocked clients.
+ */
 export function allowingSqlite(factory: LockTransactionsFactory): LockTransactionsFactory {
   return (nest) => {
     const configured = factory(nest);

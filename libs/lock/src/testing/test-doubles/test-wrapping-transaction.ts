@@ -1,13 +1,13 @@
 /**
- * A test may begin a transaction, send all queries through its runner, and roll it back at the end. A transactional call then gets a
- * savepoint on that runner, and its queries go to that connection.
+ * A test may begin a transaction, send all queries through its TypeORM query runner, and roll it back at the end. A locked call with a
+ * transaction then gets a savepoint on that runner, and its queries go to that connection.
  *
- * The call still begins a separate transaction, which stays empty. If it joined the test's, its `afterCommit()` would never run, its
- * nested locks would last to the end of the test, and a lost lock would roll back the test's rows.
+ * The call still begins a separate transaction, which stays empty. If the call joined the test's transaction instead, its `afterCommit()`
+ * callbacks would never run, its nested locks would last to the end of the test, and a lost lock would roll back the test's rows.
  *
- * A rollback to a savepoint also undoes the writes of other code. So the call has its savepoint, and its turn at the connection, only
- * from its first write until its COMMIT or ROLLBACK. An earlier read has both just while it runs, because on PostgreSQL its failure
- * would abort the test's transaction.
+ * A rollback to a savepoint also undoes the writes of other code. So only one call at a time has a savepoint, and this exclusive use of the
+ * connection is called the call's **turn**. The turn lasts only from the call's first write until its COMMIT or ROLLBACK. A read before the
+ * first write gets a short turn of its own, because on PostgreSQL a failed read would otherwise abort the test's transaction.
  *
  * Limits with `transaction: true`:
  * - Once a call has written, other calls wait until it ends, whatever their keys. The same holds once it has begun a nested
@@ -36,21 +36,33 @@ import { isRead } from '../../sql/sql-text-analysis.js';
 import { type OpenLevel, SingleConnection } from './single-connection.js';
 import { QueryRunnerInterceptor } from './query-runner-interceptor.js';
 
-/** An assignment, a locking clause, or a function that may write or change a setting. */
+/**
+ * Matches a read that may have a lasting effect, and is therefore treated like a write: one with an assignment, a locking clause, or a call
+ * of a function that may write or change a setting.
+ */
 const LASTING_EFFECT =
   /:=|\b(?:FOR|LOCK)\b|\b(?!(?:SELECT|DISTINCT|FROM|JOIN|ON|WHERE|AND|OR|NOT|IN|ANY|EXISTS|COUNT|SUM|MIN|MAX|AVG)\b)\w+["`]?\s*\(/i;
 
-/** PostgreSQL's catalog doesn't show which tables a commit would drop. */
+/**
+ * Finds the table's name in `CREATE TEMP TABLE … ON COMMIT DROP`. Inside a test's transaction no real commit happens, so such tables are
+ * dropped explicitly when the call ends. PostgreSQL's catalog doesn't show which tables they are.
+ */
 const DROPPED_AT_COMMIT =
   /\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(\w+|"[^"]+")[\s(][^;]*?\bON\s+COMMIT\s+DROP\b/gi;
 
-/** After that many, a call keeps its turn. Savepoints stay until the test ends, and thousands would fill PostgreSQL's lock table. */
+/**
+ * How many reads of one call get a savepoint each. After that, the call keeps one savepoint, and with it the connection, until it ends.
+ * Savepoints stay until the test ends, and thousands of them would exhaust PostgreSQL's memory for locks.
+ */
 const MAX_TURNS = 10;
 
-/** How many more statements of un-awaited work, such as a `save()`, the end of a call waits for. A polling loop has no last one. */
+/**
+ * When a call ends, it waits for at most this many further statements of work that it didn't await, such as a `save()`. The limit is needed
+ * because a polling loop never sends a last statement.
+ */
 const MAX_LATE_STATEMENTS = 10;
 
-/** Read once, because fake timers replace the module's export. */
+/** The real `setImmediate`, saved when this module loads, because a test's fake timers replace the export of `node:timers/promises`. */
 const nextPass = setImmediate;
 
 const transactions = new WeakMap<TestRunner, TransactionOfTest>();
@@ -81,7 +93,10 @@ export class TransactionOfTest {
   }
 }
 
-/** A savepoint, and the turn at the connection. */
+/**
+ * A period in which one call has the test's connection to itself, inside a savepoint. `end` keeps or undoes the call's writes, and lets the
+ * next call in.
+ */
 interface Turn {
   readonly begun: Promise<void>;
   end(isCommit: boolean): Promise<void>;
@@ -96,7 +111,10 @@ class Call implements CallInTest {
   private isOver = false;
   private readonly running = new Set<Promise<unknown>>();
   private readonly temporaryTables = new Set<string>();
-  /** Runs the library's own statements in the context around the call. */
+  /**
+   * Runs a function in the async context from before the call. The library's own statements, such as SAVEPOINT, are sent that way, so that
+   * they aren't intercepted as queries of the call.
+   */
   private readonly outside: ReturnType<typeof AsyncLocalStorage.snapshot>;
 
   constructor(
@@ -131,7 +149,8 @@ class Call implements CallInTest {
     this.keepsTurn ||= sql === undefined || !isRead(sql) || LASTING_EFFECT.test(sql);
     for (const [, table] of sql?.matchAll(DROPPED_AT_COMMIT) ?? []) this.temporaryTables.add(table);
     const { begun } = (this.turn ??= this.outside(() => this.takeTurn()));
-    // TypeORM's own `connect()` for this statement is no further use. A query of a subscriber is one.
+    // While this statement is sent, TypeORM calls the runner's `connect()`, which has no SQL and passes straight through. A query that a
+    // TypeORM subscriber sends meanwhile is handled like any other query of the call.
     const use: CallInTest['use'] = (inner, text) => (text === undefined ? inner() : this.use(inner, text));
     this.usesOfTurn += 1;
     try {
@@ -156,7 +175,8 @@ class Call implements CallInTest {
   }
 
   async rollBack(): Promise<void> {
-    // A method that has lost its lock can still write through the test's runner, so it is undone when it has ended.
+    // The rollback is put off while the method still runs, and is called again afterwards. A method that has lost its lock can still write
+    // through the test's query runner, and those writes must be undone too.
     if (this.isMethodRunning) return;
     await this.close();
     await this.endTurn(false).catch(() => undefined);
@@ -175,12 +195,13 @@ class Call implements CallInTest {
     const { connection } = this.test;
     const [begun, decision] = [new Latch<void>(), new Latch<boolean>()];
     const hold = async (): Promise<void> => {
-      // A call that has got no turn must not wait again for each read.
+      // The call stops taking a savepoint per read in two cases. One is that it has timed out waiting for the connection, because each
+      // further read would wait again. The other is that it has used too many savepoints.
       this.keepsTurn ||= !connection.isActive || (this.turns += 1) >= MAX_TURNS;
       begun.set();
       if (!(await decision.promise)) throw new Error('The call has failed.');
     };
-    // Without the call's signal, because a call that has lost its lock may still read.
+    // The wait for the connection gets a signal that never aborts, because a call that has lost its lock may still read.
     const ended = connection.run({ ...this.request, signal: new AbortController().signal }, hold, true);
     return {
       begun: Promise.race([begun.promise, ended]),
@@ -198,16 +219,20 @@ class Call implements CallInTest {
   }
 }
 
-/** Not by `startTransaction()`: if the test ended during a call, its rollback would end only that savepoint. */
+/**
+ * Sets a savepoint for a call inside the test's transaction. It uses plain SQL, and not TypeORM's `startTransaction()`. Otherwise, if the
+ * test ended during a call, the test's `rollbackTransaction()` would roll back only that savepoint.
+ */
 async function begin(runner: TestRunner, isPostgres: boolean): Promise<OpenLevel> {
   const send = async (sql: string): Promise<unknown> => (runner.isTransactionActive ? runner.query(sql) : []);
   const savepoint = `SAVEPOINT locked_call_${(savepoints += 1)}`;
   await send(savepoint);
   return {
-    // A RELEASE would also end the savepoints of code beside the call. But nothing else ends a `SET TRANSACTION READ ONLY`.
+    // The savepoint is normally not released, because RELEASE would also end later savepoints of code that runs beside the call. The
+    // exception is a call that has run `SET TRANSACTION READ ONLY` on PostgreSQL, which only a RELEASE ends.
     async commit(): Promise<void> {
       if (!isPostgres) return;
-      // This also fails after a failed statement, as a commit does.
+      // If an earlier statement of the call has failed, this query fails too, so the call fails as it would at a real commit.
       const readOnly = (await send(
         "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'",
       )) as readonly unknown[];
