@@ -31,7 +31,7 @@ describe("the count of a connection's reads", () => {
   it.each(["SELECT 1 FROM a WHERE b IN ('x'", "INSERT INTO a VALUES ('please call'"])(
     'reads no value after the last word that matters in %s',
     (start) => {
-      // Each value that is read costs a run of a pattern.
+      // Scanning a quoted value costs one `RegExp.exec`, so the number of those calls shows how many values were scanned.
       const runs = jest.spyOn(RegExp.prototype, 'exec');
       readsOf(`${start}${", 'x'".repeat(1_000)})`);
       const count = runs.mock.calls.length;

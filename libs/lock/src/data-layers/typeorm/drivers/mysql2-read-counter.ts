@@ -14,8 +14,8 @@ export interface ReadCount {
 }
 
 /**
- * The name of the property in which a connection keeps its latest count. It is a string, not a symbol, for the same reasons as `LISTENERS`
- * in `mysql2-statement-listener.ts`.
+ * The name of the property in which a connection keeps its latest count. Unlike the entry in a `WeakMap`, a property is also found through
+ * each new proxy of the connection. The name is no symbol, because a proxy may expect strings.
  */
 const COUNT: `reads${string}` = `reads${randomUUID()}`;
 
@@ -23,7 +23,10 @@ interface Client {
   [count: typeof COUNT]: { latest: ReadCount } | undefined;
 }
 
-/** Starts a new count for a connection. Returns undefined if this version of the driver doesn't let the library see its statements. */
+/**
+ * Starts to count, from zero, the statements of a connection that may take a snapshot. Returns undefined if this version of the driver
+ * doesn't let the library see its statements.
+ */
 export function countReads(connection: object = {}): ReadCount | undefined {
   const client = connection as Client;
   const reads = { possible: 0, selects: 0 };
@@ -44,8 +47,8 @@ function countStatement(reads: ReadCount, sql: string): void {
 }
 
 /**
- * Takes one statement of a lock out of the count. Call this before the statement, and the returned function after it. Statements that hooks
- * or other code send in the meantime still count.
+ * Keeps one of the lock's own statements from being counted as a read that may have taken the transaction's snapshot. Call this before the
+ * statement, and the returned function after it. Statements that hooks or other code send in the meantime still count.
  */
 export function discountOneRead(client: object): () => void {
   const reads = (client as Client)[COUNT]?.latest ?? { possible: 0, selects: 0 };

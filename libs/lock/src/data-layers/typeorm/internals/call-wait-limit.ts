@@ -8,7 +8,7 @@ import { MIN_RESPONSE_TIME_MS } from '../../../contracts/lock-strategy.js';
  * response, is at least `connectTimeout`. Even a call with `waitTime: 0` needs that time.
  */
 export class WaitLimit {
-  /** Why the call has given up, if it has. */
+  /** The error with which the wait was aborted, by the call's signal or by a shutdown. Undefined until then. */
   reason: Error | undefined;
   private startedAt = performance.now();
   /** When the current `connectTimeout` began, in milliseconds since the start of the wait. */
@@ -19,7 +19,7 @@ export class WaitLimit {
   /** Ends the current wait. A call waits for one thing at a time. */
   private giveUp: ((reason: Error) => void) | undefined;
 
-  /** The defaults suit a statement that waits for no lock. */
+  /** Without arguments, this creates the limit for a statement that waits for no lock, and only has to reach the database. */
   constructor(
     readonly waitTime = 0,
     readonly connectTimeout = 5_000,
@@ -101,7 +101,8 @@ export class WaitLimit {
       };
       const rejectWithTimeout = (): void =>
         giveUp(new ResponseTimeout(`no answer within ${Math.round(limit)} ms`));
-      // After a pause of the process, Node runs timers before it reads the responses that have arrived. `setImmediate` lets those win.
+      // After a pause of the process, Node runs timers before it reads the responses that have arrived. So the timeout is reported only
+      // after a `setImmediate`, in which time such a response is read.
       const onTimer = (): void => void setImmediate(rejectWithTimeout);
       const timer = limit === Infinity ? undefined : setTimeout(onTimer, Math.min(limit, MAX_TIMER_MS));
       this.giveUp = giveUp;

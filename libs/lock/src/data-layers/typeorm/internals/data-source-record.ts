@@ -46,7 +46,10 @@ export function isJoined(runner: Runner | undefined): runner is JoinedRunner {
   return runner !== undefined && 'joinedTransaction' in runner;
 }
 
-/** @param isMain - whether to create the main runner, which subscribers see. The transaction of a lock has exactly one. */
+/**
+ * @param isMain - whether to create the runner that subscribers get as `event.queryRunner` for the whole transaction. The transaction of a
+ *   lock has exactly one such runner.
+ */
 export type JoinedRunnerFactory = (transaction: Transaction, isMain?: boolean) => JoinedRunner;
 
 const TYPEORM_WORDING: Wording = {
@@ -70,7 +73,10 @@ export class DataSourceRecord extends TransactionSource {
   hasNamesake = false;
   /** The data source's `createQueryRunner` as it was at startup, without the wrappers that the application has added since. */
   earlyCreateRunner: Source['createQueryRunner'] | undefined;
-  /** Set once `typeormLock()` or `typeormTransactions()` uses this data source. Until then, no query joins a lock's transaction. */
+  /**
+   * Creates a query runner that shares the connection of a lock's transaction. Undefined until `typeormLock()` or `typeormTransactions()`
+   * uses this data source, and until then no query is redirected into such a transaction.
+   */
   createJoinedRunner: JoinedRunnerFactory | undefined;
   /** The database's default isolation level, as the response to `ASK_ISOLATION`. Undefined until a check has needed it. */
   defaultIsolation: unknown;
@@ -92,7 +98,10 @@ export class DataSourceRecord extends TransactionSource {
     };
   }
 
-  /** Creates a runner for the library's own statements, which belong to no tenant. */
+  /**
+   * Creates a runner for the library's own statements. It skips the wrappers of `createQueryRunner()` that were added after startup. In a
+   * multi-tenant application, those may prepare a runner for the current tenant, and these statements belong to no tenant.
+   */
   createLibraryRunner(): Runner {
     const { dataSource, earlyCreateRunner = dataSource.createQueryRunner } = this;
     return runAt(undefined, () => earlyCreateRunner.call(dataSource));

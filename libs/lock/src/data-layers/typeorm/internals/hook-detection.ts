@@ -1,6 +1,6 @@
 /**
  * Detects whether the application has subscribers or wrappers around TypeORM's query runners. Such hooks may send statements of their own
- * in a lock's transaction, for example to set a tenant. In doubt, these functions report a hook.
+ * in a lock's transaction, for example `SET app.tenant_id` in a multi-tenant application. In doubt, these functions report a hook.
  */
 import { processGlobal } from '../../../utils/process-global.js';
 import type { DataSourceRecord } from './data-source-record.js';

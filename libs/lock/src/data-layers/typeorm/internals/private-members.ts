@@ -302,8 +302,8 @@ export interface RunnerMethods<Isolation> {
 type RunnerClass<Isolation> = new (driver: object, mode: 'master') => RunnerMethods<Isolation>;
 
 /**
- * Returns the base class for joined runners, which extends the query runner of the data source's driver. Its `transactionDepth` ignores
- * assignments, and shows the `depth` of the subclass.
+ * Returns the base class for the runners that share the connection of a lock's transaction. It extends the query runner of the data
+ * source's driver. Its `transactionDepth` ignores assignments, and shows the `depth` of the subclass.
  */
 export function runnerClassOf<Isolation>({ driver }: Source): RunnerClass<Isolation> {
   const Runners = driver.createQueryRunner('master').constructor as RunnerClass<Isolation>;

@@ -16,8 +16,8 @@ export function sourceBehind<T>(provided: T): T {
 
 /**
  * Like {@link sourceBehind}, but unwraps only a proxy that replaces methods, as the proxies of Nest's option `instrument` do. Any other
- * proxy is kept, because it may stand for another tenant at each call, or prepare runners for a tenant. A proxy that currently shows the
- * driver of another tenant is kept, too.
+ * proxy is kept, because in a multi-tenant application it may lead to another database at each call, or prepare runners for the current
+ * tenant. A proxy is also kept while it shows the driver of another data source.
  */
 export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 'query', unknown>>(
   provided: T,

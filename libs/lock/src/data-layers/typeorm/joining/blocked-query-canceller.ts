@@ -15,7 +15,8 @@ import type { RunnerLink } from '../runners/runner-link.js';
 const MAX_BLOCKED_MS = 5_000;
 
 /**
- * Sends a query, and cancels it if the transaction `around` its code blocks it.
+ * Sends a query on its own connection. Cancels the query if it waits for a row that the transaction `around` its code has locked, because
+ * that wait would never end.
  *
  * @param runner - the runner of the query, on PostgreSQL
  * @param advice - the end of the error's message

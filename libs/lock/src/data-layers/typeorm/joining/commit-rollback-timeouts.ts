@@ -12,7 +12,10 @@ import type { Runner } from '../internals/private-members.js';
 
 interface OpenTransaction {
   readonly connection: DriverConnection;
-  /** The SQL of the first ROLLBACK TO that has timed out. It is cleared when the application repeats that statement with success. */
+  /**
+   * The SQL of the first `ROLLBACK TO SAVEPOINT` that has run into `pg`'s `query_timeout`. It is cleared when the application repeats that
+   * statement with success.
+   */
   pendingRollback?: string;
   isRepeated?: boolean;
 }
@@ -42,7 +45,8 @@ export async function watchEnd(runner: Runner, end: string, response: Promise<un
       pendingRollback: timedOutEnds.get(runner)?.pendingRollback ?? (isPartial ? end : undefined),
     });
     if (runner.isReleased) discardIfEndTimedOut(runner);
-    // The library repeats the ROLLBACK without a timeout, so that the runner's later writes come after it.
+    // `pg` may never have sent the ROLLBACK that has timed out. The library repeats it without a timeout, so that the runner's later writes
+    // don't run in the old transaction.
     else if (end === 'ROLLBACK') connection.run(end).catch(() => undefined);
     throw error;
   }
@@ -75,7 +79,10 @@ export function warnIfLeftOpen(runner: Runner): void {
   );
 }
 
-/** Ends the runner's connection if its transaction may still be open. Called just before that connection goes back to the pool. */
+/**
+ * Ends the runner's connection if its COMMIT or ROLLBACK has timed out, because its transaction may still be open. Called just before that
+ * connection goes back to the pool.
+ */
 export function discardIfEndTimedOut(runner: Runner): void {
   void timedOutEnds.get(runner)?.connection.destroy();
   timedOutEnds.delete(runner);

@@ -1,6 +1,7 @@
 /**
  * Rejects `REQUIRES_NEW` and `NESTED` of `typeorm-transactional` where they can't work. Both request a transaction that survives the
- * rollback of the outer one. Inside a transactional call they get only a savepoint, so such a transaction fails if it writes.
+ * rollback of the outer one. Inside the transaction of a locked method they get only a savepoint, which can't survive that. So the library
+ * fails such a transaction if it writes.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
@@ -11,8 +12,10 @@ import { runnerLinkOf } from '../runners/runner-link.js';
 type Work = (manager: Manager) => Promise<unknown>;
 
 /**
- * Wraps the callback of a `dataSource.transaction()` that becomes a savepoint. The propagation mode can't be read here. But only
- * `REQUIRES_NEW` and `NESTED` make `typeorm-transactional` replace a manager that its context already has, so the wrapper looks for that.
+ * Wraps the callback of a `dataSource.transaction()` inside a locked method, so that it fails if it has written under `REQUIRES_NEW` or
+ * `NESTED` of `typeorm-transactional`. It would be only a savepoint, and couldn't commit on its own. The propagation mode can't be read
+ * here. But only those two modes make `typeorm-transactional` replace a manager that its context already has, so the wrapper looks for
+ * that.
  */
 export function rejectIndependentWrites(transaction: Transaction, work: Work): Work {
   const { source } = runnerLinkOf(transaction);

@@ -1,6 +1,7 @@
 /**
- * Handles locked calls that use a manual transaction without being inside it. The transaction was begun with `startTransaction()`, and is
- * no argument of the locked method. `core/call-tree/manual-transactions.ts` says how the transaction still keeps their locks.
+ * Handles locked methods that send queries in a **manual transaction**, which is one that the application has begun with
+ * `startTransaction()`, although they didn't get that transaction as an argument. `core/call-tree/manual-transactions.ts` says how the
+ * transaction still keeps their locks.
  *
  * Suppose that an interceptor awaits `runner.connect()` and `runner.startTransaction()`, sets `request.manager`, and commits after the
  * route. Once the locked method `sell()` has queried through `request.manager`, its lock lasts until the transaction ends, with these
@@ -20,11 +21,16 @@ import { currentFrame, nodesOf } from '../../../core/call-tree/frames.js';
 import { isManualNode, manualNodesAround } from '../../../core/call-tree/manual-transactions.js';
 import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
 
-/** For each manual transaction, the calls that have used it from outside. A call has a promise here while its queries must still wait. */
+/**
+ * For each transaction that was begun with `startTransaction()`: the locked calls that have sent a query in it without getting it as an
+ * argument, for example through `request.manager`. The transaction keeps the locks of those calls until its end. While that is still being
+ * arranged, a call has a promise here, which its queries wait for.
+ */
 const users = new WeakMap<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
 
 /**
- * Makes the transaction keep the locks of these calls, if it can. Returns a promise if the calls' query must wait for that.
+ * Called when locked calls send a query in a transaction that was begun before them with `startTransaction()`. If possible, their locks
+ * then last until that transaction ends. Returns a promise if the query must wait until that is arranged.
  *
  * @param calls - the running calls that took their locks after the transaction began
  */
@@ -39,7 +45,10 @@ export function keepLocksOf(
   return waits.length === 0 ? undefined : Promise.all(waits);
 }
 
-/** Filters `calls` to those that the running code had entered before it entered the transaction. */
+/**
+ * Returns those of the locked `calls` that began outside the callback in which the running code uses this transaction. For example, a
+ * locked method is such a call if it runs `request.manager.transaction(callback)`.
+ */
 export function callsOutside(
   transaction: Transaction,
   calls: readonly HoldingCall[],
@@ -61,31 +70,42 @@ function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | u
   return keeping;
 }
 
-/** Whether the running code is inside a call that has used this manual transaction from outside. That call may have ended. */
+/**
+ * Whether the running code is inside a locked call that has sent a query in this transaction, and whose locks the transaction therefore
+ * keeps. The call may have returned already, if the running code is work that the call didn't await.
+ */
 export function isUsedAround(transaction: Transaction): boolean {
   const known = users.get(transaction);
   return known !== undefined && callsAround().some((call) => known.has(call));
 }
 
 /**
- * Called when the running code rolls the transaction back itself. That code's later queries must not count as late work of the transaction.
+ * Called when a locked method itself rolls back a transaction that it has sent queries in. Forgets those queries. Otherwise the method's
+ * later writes would count as leftovers of the rolled-back transaction, and be rejected.
  */
 export function forgetUsersAround(transaction: Transaction): void {
   const known = users.get(transaction);
   if (known !== undefined) for (const call of callsAround()) known.delete(call);
 }
 
-/** A manual transaction that keeps keys which the running calls have borrowed. */
+/**
+ * A transaction, begun with `startTransaction()`, that keeps these keys locked until its end. The running locked calls share those locks,
+ * instead of waiting for them.
+ */
 export interface KeyOwner {
   readonly transaction: Transaction;
   readonly keys: readonly string[];
-  /** Whether the running calls certainly belong to that transaction. False if its node may have leaked into their async context. */
+  /**
+   * Whether the running calls certainly belong to that transaction. False if the library knows the transaction only from the async context,
+   * and that may have leaked: a function that calls `startTransaction()` before its first `await` also changes its caller's context.
+   */
   readonly isCertainOwner: boolean;
 }
 
 /**
- * Finds the innermost manual transaction around the running code that keeps one of the code's keys. The query's `own` transaction is
- * skipped. Every open manual-transaction node counts here, even one that is not certain.
+ * Finds the innermost open transaction that was begun with `startTransaction()` in the running code's async context, and that keeps one of
+ * the code's keys locked. The query's `own` transaction is skipped. A transaction counts even if it may only have leaked into this async
+ * context: see `isCertainOwner`.
  */
 export function keyOwnerAround(source: object, own: Transaction | undefined): KeyOwner | undefined {
   const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));

@@ -30,7 +30,10 @@ const { leftCalls } = processGlobal('outside-queries', () => ({
   context: addContext({ leave }),
 }));
 
-/** How long a query must wait before the warning. The warning comes late and rarely, because the query may only be slow. */
+/**
+ * How long a query in `outsideLocks()` must run before the library warns of a possible deadlock. The warning comes late and rarely, because
+ * the query may only be slow.
+ */
 const STUCK_MS = 10_000;
 const WARNING_INTERVAL_MS = 600_000;
 
@@ -45,13 +48,17 @@ const warnings = new LogThrottle(WARNING_INTERVAL_MS);
 function leave<T>(work: () => T, from?: Frame): T {
   const label = holderAround(from)?.label;
   const transaction = from && levelAround(undefined, from)?.transaction;
-  // Without a `family`, the library doesn't see the transaction's queries, so it can't know whether the transaction is idle.
+  // A transaction has no SQL `family` if the library doesn't see its queries, as on SQLite. The library then can't know whether the
+  // transaction is idle, so it gives no warning.
   if (label === undefined || transaction?.isOpen !== true || transaction.link.family === undefined)
     return work();
   return leftCalls.run({ label, transaction: new WeakRef(transaction) }, work);
 }
 
-/** Watches a query that has just been sent, if its code has left a transaction that is still open. */
+/**
+ * Watches a query that was sent inside `outsideLocks()`, while the locked call's transaction is still open. Warns of a deadlock if the
+ * query takes long while that transaction is idle.
+ */
 export function watchIfOutside<T>(runner: Runner, response: Promise<T>): Promise<T> {
   const left = leftCalls.getStore();
   if (left?.transaction.deref()?.isOpen !== true) return response;

@@ -1,5 +1,5 @@
 /**
- * Rejects or warns of the writes of a transactional call that would run outside its transaction, either on another connection or after the
+ * Rejects or warns of a locked method's writes that would run outside the method's transaction, either on another connection or after the
  * transaction's end. The call's rollback would not undo such a write.
  */
 import { LockConfigurationError, LockNotOwnedError } from '../../../contracts/lock-error.js';
@@ -17,12 +17,12 @@ import { runnerBehind, sourceOf, type Manager, type Runner } from '../internals/
 import { isRunnerLink } from '../runners/runner-link.js';
 
 /**
- * The statements that are rejected outside the call's transaction. Other statements pass, because they may be meant for the runner's own
- * session, as `SELECT GET_LOCK(…)` and `RESET ROLE` are.
+ * Matches the statements that are rejected if a locked method sends them outside its transaction, on another query runner. Other statements
+ * pass, because they may be meant for the runner's own session, as `SELECT GET_LOCK(…)` and `RESET ROLE` are.
  */
 const WRITE = /^\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL)\b/i;
 
-/** The methods of a broadcaster that run entity hooks. */
+/** The methods of TypeORM's `Broadcaster` that run entity hooks, such as a subscriber's `afterInsert`. */
 export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recover']
   .flatMap((event) => [`broadcastBefore${event}Event`, `broadcastAfter${event}Event`])
   .concat('broadcastLoadEvent');
@@ -45,12 +45,12 @@ export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
 }
 
 /**
- * Checks a statement that a transactional call sends on another connection. Returns an error for a write that could have run in the call's
- * transaction, because its runner is older than the call, or belongs to a copy of the data source. Other writes only get a warning, because
- * they would miss an ordinary transaction, too.
+ * Checks a statement that a locked method with a transaction sends on another connection. Returns an error for a write that could have run
+ * in the call's transaction, because its runner is older than the call, or belongs to a copy of the data source. Other writes only get a
+ * warning, because they would miss an ordinary transaction, too.
  *
  * @param own - the last transaction of the statement's runner
- * @param call - the level of the transactional call
+ * @param call - the transaction or savepoint in which the locked method runs
  */
 export function refusalOfOutsideWrite(
   sql: string,
@@ -70,8 +70,8 @@ export function refusalOfOutsideWrite(
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));
   if (!isRefused) {
-    // The call's data source remembers the warning, because that of the write may be a copy that lives for only one request, as with
-    // `@avallone-io/rls`.
+    // The warning is logged once per data source of the locked call. The data source of the write can't remember that, because it may be a
+    // copy that lives for only one request, as with `@avallone-io/rls`.
     (link.source ?? record).warnOnce(
       `${label} writes through a data source or query runner outside its transaction, so that write is neither fenced nor rolled ` +
         'back. Name that data source in the option transaction, or pass that query runner as an argument of the method. ' +

@@ -1,8 +1,9 @@
 /**
  * Decides where a query runs if code inside a transaction sends it on another connection, for example through an injected repository. On
- * that connection, the query could miss the writes of a locked method, or wait for their rows until the commit. So such a query joins the
- * transaction whose locked writes it needs. A write that belongs to another transaction never joins, because it must survive a rollback of
- * this one. All other queries are sent unchanged.
+ * that connection, the query could miss the writes of a locked method, or wait for their rows until the commit. So if the query needs what
+ * a locked method has written in a transaction, it **joins** that transaction: the library sends it on that transaction's connection
+ * instead. A write that belongs to another transaction never joins, because it must survive a rollback of this one. All other queries are
+ * sent unchanged.
  *
  * Read `sendUnjoined`, `sendInLevels` and `sendBeside`.
  */
@@ -41,8 +42,8 @@ const USE_CALL =
   'Look for a second DataSource in the locked method. Send the query through the data source of the lock instead, or one of its repositories.';
 
 /**
- * The runners that have changed a setting of their own, such as a tenant. Their queries can't join, because they would get the tenant of
- * the other transaction's connection.
+ * The query runners that have changed a setting of their connection, such as `SET app.tenant_id` in a multi-tenant application. Their
+ * queries are never moved to the connection of another transaction, because that connection may be set to another tenant.
  */
 const withSettings = new WeakSet<Runner>();
 
@@ -57,7 +58,8 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Looks for transactions with locks around the running code, and decides whether the query joins one, is rejected, or is sent unchanged.
+ * Looks for transactions with locks around the running code, and decides whether the query is moved onto the connection of one of them, is
+ * rejected, or is sent unchanged.
  */
 function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
@@ -66,7 +68,8 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   if ((others.length === 0 && own?.hasLocks !== true) || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  // The code may also be inside a transactional call on another data source, even if that call began inside the query's own transaction.
+  // The running code may also be inside a locked method whose transaction is on another data source. That method counts here, even if it
+  // was called inside the query's own transaction.
   const foreign = levelsAround().filter(({ transaction }) => (transaction.link.source ?? record) !== record);
   const call = [...others, ...foreign].find(
     ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
@@ -81,7 +84,8 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
     const mayHang = link !== undefined && isRunnerLink(link) && link.family === 'postgres';
     return mayHang && record.family === 'postgres' ? failIfBlocked(runner, send, link, USE_CALL) : send();
   }
-  // A query can join only the nearest transaction, so a read that needs the writes of a farther one is refused.
+  // A query can be moved only into the innermost transaction around it. So a read is rejected if it needs uncommitted writes of a
+  // transaction further out.
   const pass = ([link, ...rest]: readonly ApplicationLink[]): Promise<T> => {
     if (link === undefined) return withFunctions(query, around, () => sendBeside(query, around));
     return withFunctions(query, link, () => {
@@ -93,8 +97,9 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Sends the query of a call that has borrowed its key from a manual transaction. The query may join that transaction, unless it is also
- * inside another transaction with locks.
+ * Sends the query of a locked call whose key is already held by a transaction around it, which was begun with `startTransaction()`. The
+ * query may be moved into that transaction, to see its uncommitted writes. It is not moved if it is also inside another transaction with
+ * locks, or if the call may not belong to that transaction. It is then rejected if it would miss those writes.
  */
 function sendAsBorrower<T>(
   query: UnjoinedQuery<T>,
@@ -133,8 +138,8 @@ function withFunctions<T>(
 }
 
 /**
- * Sends a query whose code is inside an application's transaction with locks. The query joins that transaction if it needs the locked
- * writes, and otherwise stays on its own connection.
+ * Sends a query whose code is inside an application's transaction with locks. The query is moved into that transaction if it needs what
+ * locked methods have written there, and otherwise stays on its own connection.
  */
 function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promise<T> {
   const { sql, runner, own, send, sendOn } = query;
@@ -142,35 +147,41 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const { functions = [] } = source;
   const reads = isRead(sql) && !mayCall(sql, functions);
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  // The transaction is lost, so the server has already undone the writes that this read would need.
+  // The outer transaction is lost, so the server has already undone its writes. The read has nothing to miss, and stays on its own
+  // connection.
   if (reads && around.transaction.isLost) return send();
-  // The query of a transactional call can't join, because that call's writes belong to its own transaction.
+  // If a locked method with a transaction of its own sends the query, the query can't be moved into the outer transaction, because the
+  // method's writes belong to its own. So a read is rejected below if it would miss what the outer transaction has written under the same
+  // key.
   const keys = isTransactional && isApplicationLink(own.link) ? own.link.laterKeys : [];
   const hasSettings = withSettings.has(runner);
   const missed = missedKey(sql, hasSettings && reads ? [...keys, ...around.laterKeys] : keys, around);
   if (missed !== undefined) return Promise.reject(missedWritesError(missed));
-  // Under a lock, a SELECT that calls a function is treated as a read, because it may be one, and must then see writes to unknown tables.
+  // Inside a locked call, a SELECT that calls a stored function is treated as a possible read. Like any read, it must then see the outer
+  // transaction's writes, even those whose table the library couldn't tell from the SQL.
   const mayRead = !hasSettings && (reads || (isRead(sql) && around.laterKeys.length > 0));
   const isIndependent =
     !mayRead &&
     (hasSettings ||
       (own?.isOpen === true && !isInSaveBesideTransaction()) ||
       around.isSuspended?.() === true);
-  // For an independent write on PostgreSQL, foreign keys don't matter, because their check doesn't wait for an update of the referenced
-  // row.
+  // A write may be blocked if its foreign key refers to a row that the outer transaction has updated. PostgreSQL doesn't wait for such an
+  // update. So foreign keys are ignored there for a write that must stay on its own connection (`isIndependent`).
   const byForeignKey = !isIndependent || around.family !== 'postgres';
   const isNeeded =
     !isTransactional &&
     !(hasSettings && reads) &&
     needsLockedWrites(source.dataSource, sql, lockedWrites, byForeignKey);
-  // A table is unknown if its name can't be parsed, such as `"order-items"`. Once a method without `transaction: true` has written one
-  // through the transaction's manager, any later read may need that write, so all reads join. Writes don't.
+  // The library can't parse every table name, for example `"order-items"`. Suppose that a locked method without `transaction: true` has
+  // written such a table through the outer transaction's manager. Any later read may need that write, so all reads are moved into the
+  // transaction. Writes are not.
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
-    // The query stays outside. But a method that has read an unknown table in the transaction may not update that table outside, because
-    // values from uncommitted rows could survive a rollback. A table with a plain name counts as the same table only if the SQL of the
-    // unknown write has that name as a word, as `"order-items"` has `order` and `items`.
+    // The query stays on its own connection, with one exception. A locked method may have read uncommitted rows of a table whose name the
+    // library can't parse, such as `"order-items"`. Its update of that table on another connection is rejected, because values from those
+    // rows could survive a rollback. If the update has a plain table name, it is rejected only if that name is a word in the SQL of the
+    // uncommitted write, as `order` and `items` are here.
     const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
     if (continued !== undefined) return Promise.reject(uncommittedReadError(continued));
     if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
@@ -179,15 +190,17 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   if (isIndependent && around.transaction.isOpen) {
     const { transaction } = around;
     const { level, firstKey } = transaction;
-    // The write first waits a moment for the transaction's end. The transaction's code may not be awaiting this write, as an event's sender
-    // doesn't await a listener, and the write must not fail that code then.
+    // This write needs rows of the outer transaction, but can't be moved into it, for example because it has a transaction of its own.
+    // Before it is rejected, it waits a moment for the outer transaction's end. The outer code may not be awaiting the write, as an event's
+    // sender doesn't await a listener, and must not fail because of it.
     return transaction.endsSoon().then((hasEnded) => {
       if (transaction.isCommitted) return send();
       throw hasEnded ? independentWriteError(firstKey) : level.refuse(independentWriteError(firstKey));
     });
   }
-  // With an outdated snapshot on MySQL and MariaDB, a joined read locks its rows, in any table. So a later update of that table must join
-  // too, because those locks would block it on another connection.
+  // The query is moved into the outer transaction, and that is recorded. If that transaction's snapshot is outdated, on MySQL and MariaDB,
+  // a read there locks its rows, in any table. So a later update of that table must be moved too, because those locks would block it on
+  // another connection.
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   else noteJoinedWrite(around, own, sql);
   const inside = (text: string): Promise<T> => {
@@ -197,12 +210,13 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   return around.query(sql, inside, (readOnly) => (readOnly === undefined ? send() : sendOn(readOnly)(sql)));
 }
 
-/** The levels of other transactions with locks around the running code. */
+/** Returns the transactions and savepoints around the running code that have locks, apart from the query's `own` transaction. */
 function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
   for (const frame of levelsAround()) {
     const { transaction } = frame;
-    // Only the transactions outside the query's own transaction count.
+    // The list goes from the inside out. What was begun inside the query's own transaction is dropped, because only the transactions around
+    // it count.
     if (transaction === own) levels.length = 0;
     else if (transaction.hasLocks && transaction.link.source !== undefined) levels.push(frame);
   }
@@ -210,8 +224,8 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
 }
 
 /**
- * Whether a query on another connection would miss the writes to these tables, or would wait for them. That is so if the query names one of
- * the tables.
+ * Whether a query on another connection would miss the uncommitted writes of locked methods to these `tables`, or would wait for them. That
+ * is so if the query names one of the tables.
  *
  * It is also so if the query writes a table with a foreign key to one of them. Such a write checks the referenced row, so it could block
  * until the commit.
@@ -278,13 +292,16 @@ function independentWriteError(key: string | undefined): LockConfigurationError 
   );
 }
 
-/** Records a write that has joined the transaction. Later queries of the same table then join too, or they would miss the write's rows. */
+/**
+ * Records a write that was moved from another connection into this transaction. Later queries of the same table are then moved too, or they
+ * would miss the write's uncommitted rows.
+ */
 function noteJoinedWrite(around: ApplicationLink, own: Transaction | undefined, sql: string): void {
   const { transaction } = around;
   around.lockedWrites?.note(sql, around.laterKeys);
   if (own?.isOpen !== true) return;
-  // The write belongs to a `save()` with its own transaction, whose rollback can't undo the write any more. So the outer transaction waits
-  // for that save, and fails if the save is rolled back.
+  // The write belongs to a `save()` with its own transaction, but was moved into the outer transaction, where the save's rollback can't
+  // undo it. So the outer transaction waits for that save, and fails if the save is rolled back.
   const [inner, outer] = [own.level, transaction.level];
   const stopWaiting = transaction.waitFor('a transaction beside it', true);
   own.onEnd(() => {

@@ -12,25 +12,38 @@ import {
 
 /**
  * Records which tables locked calls have written in an application's transaction, and under which keys. A query on another connection can't
- * see those writes until the commit, so `query-join-router.ts` uses this record to decide whether the query must join.
+ * see those writes until the commit, so `query-join-router.ts` uses this record to decide whether the query must be moved into the
+ * transaction.
  */
 export class LockedWrites {
   /**
    * For each written table, the keys under which it was written. The entry `undefined` stands for tables that a write's SQL doesn't show.
    */
   private readonly tables = new Map<string | undefined, Set<string>>();
-  /** The SQL of the writes whose table is unknown. */
+  /**
+   * The SQL of each write from which the library couldn't tell the table, such as `UPDATE "order-items" …` or the call of a stored
+   * function.
+   */
   private readonly unknown = new Set<string>();
-  /** The keys under which a read has joined the transaction, because the read may have needed a write to an unknown table. */
+  /**
+   * The lock keys under which a read was moved into the transaction as a precaution. An earlier write under the same key had SQL that
+   * didn't show its table, so the read may have needed that write.
+   */
   private readonly readUnder = new Set<string>();
-  /** For each such joined read that has locked its rows, the names in its SQL: see {@link namesIn}. */
+  /**
+   * The reads that were moved into the transaction as a precaution, and have locked their rows there. Each is stored as the names in its
+   * SQL, any of which may be a table: see {@link namesIn}.
+   */
   private readonly lockingReads = new Set<string>();
   /** The reads that call a function, which may turn out to write. Each is stored as the names in its SQL, with the keys that were held. */
   private readonly reads = new Map<string, Set<string>>();
 
   constructor(private readonly family: SqlFamily) {}
 
-  /** Whether {@link noteFunctions} may find more writes. */
+  /**
+   * Whether a recorded SELECT calls a function that may write. {@link noteFunctions} decides that, once the database has listed its
+   * functions.
+   */
   get hasUnclassifiedReads(): boolean {
     return this.reads.size > 0;
   }
@@ -60,7 +73,8 @@ export class LockedWrites {
   }
 
   /**
-   * Whether a joined read may have locked rows of this table. A write on another connection would wait for them, and so for its own caller.
+   * Whether a read that was moved into the transaction may have locked rows of this table. A write on another connection would wait for
+   * those rows, and so for its own caller.
    */
   blocksWriteTo(table: string): boolean {
     return [...this.lockingReads].some((read) => mayRead(read, table));
@@ -73,8 +87,9 @@ export class LockedWrites {
   }
 
   /**
-   * Whether a write under a key may build on an uncommitted write to an unknown table. That is so if a read under the key has seen the
-   * earlier write, and both writes may be to the same table.
+   * Whether a write on another connection may store values from uncommitted rows. This concerns an earlier write in the transaction whose
+   * table the SQL didn't show. The result is true if a read under this lock key has seen that earlier write, and both writes may be to the
+   * same table.
    */
   mayBeContinuedBy(sql: string, key: string): boolean {
     if (!this.readUnder.has(key)) return false;

@@ -12,7 +12,7 @@ import { isDataSource, type Source } from '../internals/private-members.js';
 
 /**
  * The transactions of `typeormLock()` without its lock, for tests with `replaceLocks`. TypeORM begins and ends these transactions, so they
- * need no lock table and no procedures. Every query of the locked method still joins its transaction.
+ * need no lock table and no procedures. Every query of the locked method still runs in the method's transaction.
  */
 export class LocklessTransactions extends LockTransactions {
   constructor(

@@ -13,7 +13,10 @@ import type { LockDatabase } from '../session/lock-database.js';
 export class TroublePublisher implements LockNotices {
   private readonly table: NoticeTable;
   private readonly timer = new NoticeTimer();
-  /** The TypeORM drivers through which calls have taken locks. Two are enough to show that there is more than one tenant. */
+  /**
+   * The TypeORM drivers through which calls have taken locks. A second driver shows that the application has one database per tenant,
+   * behind a proxy of its `DataSource`. So no more than two are kept.
+   */
   private readonly drivers = new Set<object>();
 
   /** @param evict - releases a holder of this process, and resolves to whether that holder still had its lock */
@@ -40,8 +43,8 @@ export class TroublePublisher implements LockNotices {
   }
 
   /**
-   * Records the database in which a call takes a lock. A proxy of the data source may stand for a different database for each tenant, and
-   * one tenant's keys must not be published in another tenant's database.
+   * Records the database in which a call takes a lock. In a multi-tenant application, the `DataSource` may be a proxy that leads to a
+   * different database for each tenant, and one tenant's keys must not be published in another tenant's database.
    */
   noteLockIn({ dataSource }: LockDatabase): void {
     if (this.drivers.size < 2) this.drivers.add(dataSource.driver);
@@ -51,7 +54,8 @@ export class TroublePublisher implements LockNotices {
     try {
       return this.database().dataSource.isInitialized ? await this.table.read() : [];
     } catch (error) {
-      // Other errors mean "no notices", because a proxy of the data source may throw for code that has no tenant.
+      // Any other error gives an empty list. In a multi-tenant application, the `DataSource` may be a proxy that throws outside a tenant's
+      // request.
       if (error instanceof LockError) throw error;
       return [];
     }
@@ -67,8 +71,9 @@ export class TroublePublisher implements LockNotices {
   }
 
   /**
-   * Carries out the release requests of other processes, and publishes the current notices. The replies to the requests are written last,
-   * so that a process that reads a reply also finds the notice of the lost lock.
+   * Releases the holders that other processes have asked to release by force. Then writes this process's notices, which list the locks that
+   * are held or awaited for long, into the lock table. The replies to the requests are written last, so that a process that reads a reply
+   * also finds the notice of the lost lock.
    */
   private async publish(current: () => readonly Notice[]): Promise<void> {
     const requests = await this.table.requests();

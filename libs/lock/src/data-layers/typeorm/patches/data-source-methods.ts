@@ -40,7 +40,7 @@ export function createRunner(
 
 /**
  * Whether a copy of a data source creates the same runners as the original. If not, the copy prepares its connections itself, for example
- * for a tenant, so it can't share the connection of a call.
+ * with `SET app.tenant_id`, so it can't share the connection of a call.
  */
 function makesSameRunners(copy: Source, original: Source): boolean {
   return copy.driver === original.driver && copy.createQueryRunner === original.createQueryRunner;

@@ -1,6 +1,7 @@
 /**
- * The bodies of the patched `transaction()`, `save()` and `remove()` of an `EntityManager`. Inside a transactional call, these methods must
- * run in the call's transaction. TypeORM alone would begin another transaction on a second connection. `patches.ts` lists the patches.
+ * The bodies of the patched `transaction()`, `save()` and `remove()` of an `EntityManager`. Inside a locked method with `transaction: true`
+ * or `typeormLock()`, these methods must run in the call's transaction. TypeORM alone would begin another transaction on a second
+ * connection. `patches.ts` lists the patches.
  */
 import { currentFrame, holderAround, runInside } from '../../../core/call-tree/frames.js';
 import { hasKeptHolds } from '../../../core/call-tree/manual-transactions.js';
@@ -38,7 +39,8 @@ export function runTransaction(
         request.with(request.indexOf(work), inside),
       ),
     );
-  // On other databases, query runners are not patched, so the library sees the transaction only through its callback.
+  // On databases other than PostgreSQL, MySQL and MariaDB, query runners are not patched, so the library sees the transaction only through
+  // its callback.
   if (record.family === undefined)
     return new Transaction({ source: record, begunBy: 'application' }).ending.runInCallback(begin, work);
   const afresh = (): Promise<unknown> =>
@@ -63,7 +65,9 @@ function hasOwnConnection({ queryRunner }: Manager): boolean {
   return queryRunner !== undefined && !isJoined(queryRunner);
 }
 
-/** The transaction in which `manager.transaction()` becomes a savepoint. */
+/**
+ * Finds the open transaction in which this `manager.transaction()` must become a savepoint. Undefined if it must begin a real transaction.
+ */
 function transactionAround(manager: Manager, record: DataSourceRecord): HandleTarget | undefined {
   const handleTarget = manager.queryRunner && handleRegistry.get(manager.queryRunner);
   if (handleTarget?.transaction.isOpen === true) return handleTarget;
@@ -77,7 +81,8 @@ function transactionAround(manager: Manager, record: DataSourceRecord): HandleTa
  * begins an ordinary transaction.
  *
  * @param isOfSource - whether the manager has no runner, as in `dataSource.transaction()`, so that TypeORM would create one. Subscribers
- *   then see a new runner here too, and get its commit event at the call's end, unless the link `hasEvents`.
+ *   then see a new runner here too, and get its commit event at the call's end, unless they may already have collected events on the outer
+ *   transaction's runner (`hasEvents`).
  */
 async function runNested(
   around: HandleTarget,
@@ -91,7 +96,8 @@ async function runNested(
   const { createJoinedRunner, dataSource } = link.source;
   const needsRunner =
     isOfSource &&
-    // In an application's transaction, the callback may also use the application's own runner, which must keep its own tenant.
+    // If the application has begun the outer transaction, the callback gets a new runner even without subscribers. The callback may also
+    // use the application's own runner, whose queries must keep their own session settings, such as a tenant id.
     (dataSource.subscribers.length > 0 || link.begunBy === 'application') &&
     transaction.isOpen &&
     !link.hasWrappedEnd &&
@@ -102,7 +108,8 @@ async function runNested(
   const level = await (own?.begin(isolation, false) ??
     link.beginNested(runner, isolation, levelOf(around), false, onBegun));
   if (level === undefined) return afresh();
-  // This manager belongs to the savepoint in any async context. Its `queryRunner` does too, if the callback itself reads that property.
+  // The queries of this manager go into the savepoint, even from a callback that has lost the async context. The same holds for
+  // `manager.queryRunner`, if that callback itself reads the property.
   const manager = savepointManager(runner.manager, { transaction, savepoint: level });
   try {
     const running = transaction.enter(() => work(manager), false, level);
@@ -112,7 +119,8 @@ async function runNested(
     if (transaction.isUnderLock) for (const delay of delayHooks) delay?.();
     return result;
   } catch (error) {
-    // After a deadlock, MySQL has rolled back the whole transaction. A ROLLBACK TO would only report a missing savepoint.
+    // After a deadlock, MySQL has rolled back the whole transaction, so the library fails the whole transaction with that error. A ROLLBACK
+    // TO would only report a missing savepoint.
     const isLocked = transaction.hasLocks || holderAround(currentFrame()) !== undefined;
     if (isLocked && transaction.begunBy !== 'lock' && hasCode(error, DEADLOCK))
       transaction.fail(error as Error);
@@ -123,10 +131,11 @@ async function runNested(
 }
 
 /**
- * Runs a `save()` or `remove()`. In a transactional call, the save gets its joined runner here, before TypeORM would create one. The runner
- * must know whether the save has failed, and only the save's promise shows that.
+ * Runs a `save()` or `remove()`. Inside a locked method with a transaction, this creates the save's query runner, before TypeORM would
+ * create one. That runner shares the transaction's connection, and must fail the call if the save fails halfway. Only the save's promise
+ * shows such a failure.
  *
- * In a transactional call, the save creates no savepoint, which spares two round trips.
+ * The save creates no savepoint there, which spares two round trips.
  */
 export function runSave(manager: Manager, save: (manager: Manager) => Promise<unknown>): Promise<unknown> {
   const given = manager.queryRunner;

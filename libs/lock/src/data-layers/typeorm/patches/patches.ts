@@ -102,11 +102,13 @@ type Send = (...args: unknown[]) => Promise<never>;
 function dataSourcePatches(isLate: boolean): Patches<Source> {
   return {
     /**
-     * In a transactional call, this returns a runner on the connection of the call's transaction. Repositories, managers, query builders
-     * and lazy relations then all join the transaction, because each of them creates a runner per query. Inside any other lock, this
-     * returns a runner for the primary instead of a replica, because a replica may lack what the last holder wrote.
+     * Inside a locked method with `transaction: true` or `typeormLock()`, this returns a runner on the connection of the call's
+     * transaction. Repositories, managers, query builders and lazy relations then all use that transaction, because each of them creates a
+     * runner per query. Inside any other lock, this returns a runner for the primary instead of a replica, because a replica may lack what
+     * the last holder wrote.
      *
-     * This method also patches a data source that was no provider at startup, such as that of a tenant.
+     * This method also patches a data source that was no provider at startup, such as one that a multi-tenant application creates for each
+     * customer.
      */
     createQueryRunner(create, request: [], used, native: Source['createQueryRunner']) {
       const record = (used as Partial<Source>).driver && patchAtUse(used);
@@ -122,16 +124,16 @@ function dataSourcePatches(isLate: boolean): Patches<Source> {
 }
 
 const CACHE_PATCHES: Patches = {
-  /** Finds nothing inside a lock, because a locked call must read what the last holder wrote. */
+  /** TypeORM's query cache finds nothing inside a lock, because a locked call must read what the last holder wrote. */
   getFromCache: (get, request: []) => (isInsideLock() ? Promise.resolve() : get(...request)),
 
-  /** Stores nothing inside a lock, because other requests must not get rows that the call may roll back. */
+  /** TypeORM's query cache stores nothing inside a lock, because other requests must not get rows that the call may roll back. */
   storeInCache: (store, request: []) => (isInsideLock() ? Promise.resolve() : store(...request)),
 };
 
 /**
- * The patch of `save()` and its relatives. It keeps the locks until the write has ended, even if the write is not awaited. In a
- * transactional call, the commit also waits for the write. If the save fails there after some of its statements, the whole call fails,
+ * The patch of `save()` and its relatives. It keeps the locks until the write has ended, even if the write is not awaited. If the locked
+ * call has a transaction, the commit also waits for the write. If the save fails there after some of its statements, the whole call fails,
  * because the save has no transaction of its own that could undo those statements.
  */
 const patchOfSave: Patches<Manager>[string] = (_save, request: [], self, native: ManagerMethod) =>
@@ -143,8 +145,8 @@ const MANAGER_PATCHES: Patches<Manager> = {
    * it is not awaited.
    *
    * Inside another transaction on the same connection, the transaction becomes a savepoint. That savepoint waits for the connection, so
-   * that parallel savepoints don't undo each other. In a transactional call, this throws for an isolation level that is stricter than that
-   * of the call's transaction.
+   * that parallel savepoints don't undo each other. Inside a locked call with a transaction, this throws for an isolation level that is
+   * stricter than that of the call's transaction.
    */
   transaction(_begin, request: [], manager, native: ManagerMethod) {
     patchAtUse(sourceOf(manager));
@@ -165,8 +167,8 @@ const WRITE_BUILDER_PATCHES: Patches = {
 
 const SELECT_BUILDER_PATCHES: Patches<SelectBuilder> = {
   /**
-   * Lets a repository use `pessimistic_write` in a transactional call. TypeORM allows that only if the builder's runner reports an open
-   * transaction.
+   * Lets a repository use `pessimistic_write` inside a locked method with a transaction. TypeORM allows that only if the builder's runner
+   * reports an open transaction.
    */
   obtainQueryRunner(obtain, _request, builder) {
     const runner = obtain() as unknown as Runner;
@@ -189,7 +191,8 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   ...Object.fromEntries(ENTITY_EVENTS.map((name) => [name, patchOfHooks])),
 
   /**
-   * Marks the hooks as above, and also rejects a `save()` that would undo another session's change: see `stale-saves/stale-save-check.ts`.
+   * Marks the async context of `beforeUpdate` hooks with their runner, as `patchOfHooks` does. It also rejects a `save()` that would undo
+   * another session's change: see `stale-saves/stale-save-check.ts`.
    */
   broadcastBeforeUpdateEvent(broadcast, request: UpdateEvent, { queryRunner }) {
     const broadcasting = asEntityHooks(queryRunner, () => broadcast(...request));
@@ -198,8 +201,9 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   },
 
   /**
-   * Passes loaded entities to the check for stale saves, before `@AfterLoad()` changes them. This also marks `afterTransactionCommit` and
-   * `afterTransactionRollback` in the same way as entity hooks.
+   * Records the values of loaded entities before `@AfterLoad()` changes them, for the check that no `save()` undoes another session's
+   * change. This also marks the async context of `afterTransactionCommit` and `afterTransactionRollback` with their runner, as
+   * `patchOfHooks` does.
    */
   broadcast(broadcast, request: [string, EntityMetadata, object[]], { queryRunner }) {
     const [event, metadata, entities] = request;
@@ -214,9 +218,10 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
 function runnerPatches({ query }: Runner): Patches<Runner> {
   return {
     /**
-     * Records that a transaction begins, so that a locked method that gets this runner or its manager can join the transaction. For a
-     * manual transaction, this also adds a node to the caller's async context. Through that node, the transaction can keep the lock of a
-     * method that uses the transaction without getting it as an argument. `afterCommit()` also waits for the transaction of that node.
+     * Records that a transaction begins, so that a locked method that gets this runner or its manager can run in that transaction. If the
+     * application calls `startTransaction()` itself, and not through `transaction()`, the transaction is also recorded in the caller's
+     * async context. It can then keep the lock of a method that sends queries in it without getting it as an argument. `afterCommit()`
+     * finds the transaction there, too.
      */
     startTransaction(start, [isolation]: [string?], runner) {
       if (standIns.has(runner)) return Promise.resolve();
@@ -229,14 +234,15 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
      * Sees the COMMIT or ROLLBACK of the application's transaction, and then releases the locks that were taken inside it. Once that
      * transaction has a lock, its queries run one at a time, and writes that come after its rollback are rejected. On MySQL and MariaDB, a
      * read that would get rows from before the lock gets `LOCK IN SHARE MODE`, or is rejected where that doesn't help. Once the transaction
-     * has a lock or fence in this database, statements that would end it early are rejected.
+     * has a lock or fencing token in this database, statements that would end it early are rejected.
      *
-     * Code inside that transaction may send a query on another connection. Such a query joins the transaction if it needs a table that a
-     * locked call has written there, or if it is a read after a write to an unknown table. If that query belongs to another transactional
-     * call, it is rejected instead. On PostgreSQL, a query that doesn't join is cancelled after it has waited 5 seconds for a row of the
-     * idle transaction. A query in `outsideLocks()` only gets a warning.
+     * Code inside that transaction may send a query on another connection. Such a query is moved into the transaction if it needs a table
+     * that a locked call has written there, or if it is a read after a write whose table the library couldn't tell. If that query belongs
+     * to another locked call with its own transaction, it is rejected instead. On PostgreSQL, a query that is not moved is cancelled after
+     * it has waited 5 seconds for a row of the idle transaction. A query in `outsideLocks()` only gets a warning.
      *
-     * Each query also passes the guards, and a write that would miss its call's transaction is rejected (`joining/outside-write-check.ts`).
+     * Each query also passes the checks in `transactions/guards`, and a write that would miss its call's transaction is rejected
+     * (`joining/outside-write-check.ts`).
      */
     query(_send, [sql, ...more]: [string, ...unknown[]], self, native: Runner['query']) {
       const instead = standIns.get(self);
@@ -247,9 +253,9 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
     },
 
     /**
-     * Rejects or rewrites a stream in the same cases as a query. A stream that joins from another connection is read into memory. In a
-     * transaction with a lock or fence in this database, a stream has the connection until it is read, and the end of the transaction
-     * closes the stream.
+     * Rejects or rewrites a stream in the same cases as a query. A stream that is moved from another connection into a transaction is read
+     * into memory. In a transaction with a lock or fencing token in this database, a stream has the connection until it is read, and the
+     * end of the transaction closes the stream.
      */
     stream: (_open, [sql, ...more]: [string], self, native: Runner['stream']) =>
       openStream(self, sql, (runner, text) => native.call(runner, text, ...more)),
@@ -288,12 +294,15 @@ function applyToSource(source: Source, name: 'createQueryRunner' | 'query', isLa
   if (owner !== undefined) applyOne(owner, name, dataSourcePatches(isLate));
 }
 
-/** Patches `createQueryRunner` again, around the wrappers that were added after startup: see `runners/late-runner-wrappers.ts`. */
+/**
+ * Patches `createQueryRunner` again, around the wrappers that the application has added after startup: see
+ * `runners/late-runner-wrappers.ts`.
+ */
 export function patchAroundLateWrappers(source: Source): void {
   applyToSource(source, 'createQueryRunner', true);
 }
 
-/** Applies the tables to a data source and its classes. Does nothing the second time. */
+/** Applies all patches of this file to a data source and its classes. Does nothing the second time. */
 export function patchDataSource(source: Source): DataSourceRecord {
   const record = recordOf(source);
   if (record.isPatched || source.options.type === 'mongodb') return record;
@@ -319,8 +328,8 @@ export function patchDataSource(source: Source): DataSourceRecord {
 }
 
 /**
- * Patches a data source for `typeormLock()` or `typeormTransactions()`. Their joined runners share much state with the patches, so both
- * must come from the same copy of this package.
+ * Patches a data source for `typeormLock()` or `typeormTransactions()`. The query runners that those two create inside locked methods share
+ * much state with the patches, so both must come from the same copy of this package.
  *
  * @throws {LockConfigurationError} another copy of this package has patched TypeORM.
  */
@@ -352,7 +361,8 @@ export function patchClasses([sources, managers]: Prototypes): void {
 /**
  * Patches a data source at its first query or transaction, if a running application wants that.
  *
- * @param used - may be a proxy that stands for another tenant at each call, so the patches go to the data source of its driver
+ * @param used - in a multi-tenant application, may be a proxy that leads to another data source at each call, so the patches go to the data
+ *   source of its driver
  */
 function patchAtUse(used: Source): DataSourceRecord {
   const source = sourceOf(used.driver);

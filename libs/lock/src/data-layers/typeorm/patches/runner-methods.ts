@@ -24,8 +24,8 @@ type Native<T> = (runner: Runner, sql: string) => Promise<T>;
 let isAroundCallback = false;
 
 /**
- * Calls TypeORM's own `transaction()`, and marks the transaction that it begins as not manual. Locked calls find such a transaction through
- * its callback.
+ * Calls TypeORM's own `transaction()`, and sets a flag so that the patched `startTransaction()` knows that the application hasn't called it
+ * directly. Such a transaction needn't be recorded in the caller's async context, because locked calls find it through its callback.
  */
 export function aroundCallback<T>(begin: () => T): T {
   isAroundCallback = true;
@@ -37,8 +37,8 @@ export function aroundCallback<T>(begin: () => T): T {
 }
 
 /**
- * Creates the link for a transaction that the application begins on this runner. Returns undefined for a nested transaction, for that of a
- * lock, and on a data source that is not patched.
+ * Creates the `ApplicationLink` that tracks a transaction that the application begins on this runner. Returns undefined for a nested
+ * transaction, for that of a lock, and on a data source that is not patched.
  *
  * @param query - TypeORM's own `query` of the runner
  */
@@ -69,7 +69,8 @@ function callOf(runner: Runner): Transaction | undefined {
 }
 
 /**
- * Routes each query of a runner through the guards, and then to the transaction or connection in which it must run.
+ * Handles each query of a runner. The query first passes the checks that reject a statement which would lose data, and then goes to the
+ * transaction or connection in which it must run.
  *
  * @param query - the SQL, or a query object of the driver
  */
@@ -92,7 +93,8 @@ export function sendQuery(
     return native(runner, sql);
   }
   const route = (): Promise<unknown> => {
-    // A joined runner has passed the gate of its transaction already.
+    // A runner that shares the connection of a lock's transaction has already checked and queued this query, so it is sent at once. The
+    // exception is while a transaction from `startTransaction()` keeps a lock, because the query may need that transaction's writes.
     if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
     const own = applicationLinkOf(sender);
     if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
@@ -112,13 +114,15 @@ export function sendQuery(
   const end = plainEndOf(sql, family);
   if (end === 'ROLLBACK') return route();
   if (end === undefined) {
-    // This needn't be awaited, because a lock that the transaction begins to keep can't end before the transaction does.
+    // If a locked method sends this query, the runner's transaction keeps the method's locks from now on. That needn't be awaited here,
+    // because such a lock can't end before the transaction does.
     void own?.keepLocksOfOutsideCalls()?.catch(() => undefined);
     return sendToGate(sent, route);
   }
   let isSent = false;
   return commitGuarded(sent, () => ((isSent = true), route())).catch(async (error: unknown) => {
-    // A guard has rejected the COMMIT. The library rolls back, because the application may release the connection without a rollback.
+    // One of the library's checks has rejected the COMMIT before it was sent. The library rolls back, because the application may release
+    // the connection without a rollback.
     if (!isSent) await sendQuery(runner, 'ROLLBACK', undefined, native);
     throw error;
   });
@@ -129,7 +133,8 @@ export function openStream(runner: Runner, sql: string, native: Native<Readable>
   const joined = isJoined(sender) ? sender.joinedTransaction : undefined;
   if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
   const own = applicationLinkOf(sender);
-  // A stream that joins is read into memory, because the loop over it may send queries on the connection that it has joined.
+  // If the stream is moved onto the connection of another transaction, it is read into memory. The loop over the stream may send queries on
+  // that same connection, and those would wait for the stream.
   const sendOn = (other: Runner) => (text: string) => buffered(native(other, text));
   const send = (): Promise<Readable> =>
     own?.receiveStream(sql, (text) => native(runner, text), sendOn) ?? native(runner, sql);
@@ -151,7 +156,10 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   return link.released()?.then(returnToPool) ?? returnToPool();
 }
 
-/** One shared target for the runners of all transactions that were committed without a lock. */
+/**
+ * An empty, committed transaction. A released runner refers to this one instead of its own, if that was committed without a lock, so that
+ * its own can be garbage-collected.
+ */
 const COMMITTED: HandleTarget = { transaction: new Transaction({ begunBy: 'application' }) };
 void COMMITTED.transaction.end(true);
 

@@ -31,7 +31,10 @@ import type { WaitLimit } from '../internals/call-wait-limit.js';
 /** The real `setImmediate`, saved at load time. If a test's fake timers replaced it, a connection would never be released. */
 const nextImmediate = setImmediate;
 
-/** The reserve of each pool. `typeormLock()` and `typeormTransactions()` share it. */
+/**
+ * For each pool, the `PoolReserve` that keeps locked calls from taking its last connection. `typeormLock()` and `typeormTransactions()`
+ * share it.
+ */
 const reserves = new WeakMap<DataSourceRecord, PoolReserve>();
 
 /**
@@ -44,7 +47,10 @@ export class HookFailure extends Error {
   }
 }
 
-/** What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its permit. */
+/**
+ * What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its right to use one of
+ * the `maxConnections`.
+ */
 export interface Admission {
   readonly position: PoolQueuePosition;
   readonly permit: Permit;
@@ -131,8 +137,9 @@ export class Checkouts {
   }
 
   /**
-   * How many milliseconds the running call may wait in the `PoolReserve`. The call may already hold a lock in another store, whose
-   * `holdAtMost` keeps running during that wait. Work that a call with a connection has started doesn't wait at all.
+   * How many milliseconds the running call may be delayed so that the pool's last connection stays free. The call may already hold a lock
+   * in another store, whose `holdAtMost` keeps running during that delay. A call isn't delayed at all if it was started by a call that has
+   * a connection, because the last connection is kept for such work.
    */
   private maxReserveWait(wait: WaitLimit): number {
     if (startingCall(this.record.pool) !== undefined) return 0;
@@ -191,8 +198,8 @@ export class Checkouts {
     try {
       await runAt(undefined, () => runner.release());
     } catch {
-      // The application's wrapper of `release()` has thrown. The connection may still have its tenant, so it is ended. The pool must still
-      // be told, or it would lose that connection for good.
+      // The application's wrapper of `release()` has thrown. That wrapper may not have reset a session setting, such as a tenant id, so the
+      // connection is ended. The pool must still be told, or it would lose that connection for good.
       await releaseBypassingWrappers(runner, (client) => this.database.driver.wrap(client).destroy());
     }
     this.used.delete(runner);
@@ -223,10 +230,13 @@ export class Checkouts {
 
 const POOL_WATCH_MS = 200;
 
-/** A call waits in the `PoolReserve` for at most this share of its `holdAtMost`. */
+/** To keep the pool's last connection free, a call is delayed for at most this share of its `holdAtMost`. */
 const MAX_SHARE_OF_HOLD = 0.1;
 
-/** Above this many calls, no call moves ahead in the pool's queue. Each move rebuilds that queue, which would take quadratic time. */
+/**
+ * A locked call may be moved ahead in the pool's queue, to make up for the time that it has waited for its lock. That stops above this many
+ * calls, because each move rebuilds the queue, which would take quadratic time.
+ */
 const MAX_OVERTAKING_CALLS = 500;
 
 /**

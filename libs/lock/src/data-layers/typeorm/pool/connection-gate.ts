@@ -13,7 +13,7 @@ import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/
  */
 export type Stage = 'queued' | 'connecting' | 'asking' | 'holding';
 
-/** The calls of this process for one lock. */
+/** The queue in which the calls of this process wait for one lock. Only the first call takes a connection. */
 class LockQueue extends FifoMutex {
   stage: Stage = 'connecting';
   /** When the first call in this queue was last seen with a connection, by `performance.now()`. */
@@ -23,15 +23,15 @@ class LockQueue extends FifoMutex {
 
 /** The right to use one of the `maxConnections`. */
 export interface Permit {
-  /** The pool has given the call a connection. */
+  /** Records that the pool has given the call a connection. */
   markConnected(): void;
   /** Returns the permit, which admits the next call. Does nothing the second time. */
   leave(): void;
 }
 
 /**
- * Makes calls wait *before* they take a connection. A call first waits for its key, in order of arrival. Then it waits for a permit, in an
- * {@link AdmissionQueue}.
+ * Makes calls wait *before* they take a connection. A call first waits for its key, in order of arrival. Then it waits for a permit to use
+ * one of the `maxConnections`, in an {@link AdmissionQueue}.
  *
  * For each lock, only one call of this process holds the lock or waits for it in the database. So five hundred calls for one row use one
  * connection. All locks of this process together use at most `maxConnections`, so that the application's other queries always find a
@@ -41,7 +41,7 @@ export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
   private readonly permitWaiters = new AdmissionQueue();
   private used = 0;
-  /** How many of the calls with a permit have got their connection from the pool. */
+  /** How many of the calls that may use one of the `maxConnections` have got their connection from the pool. */
   private connected = 0;
   /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
   private readonly nesting = new Map<object, number>();
@@ -52,7 +52,7 @@ export class ConnectionGate {
     private readonly connectionWaitTime = 0,
   ) {}
 
-  /** How many calls wait behind the first one. */
+  /** How many calls of this process wait for this lock, not counting the first call in its queue. */
   waiting(name: string): number {
     return this.queues.get(name)?.queueLength ?? 0;
   }
@@ -168,13 +168,13 @@ export class ConnectionGate {
     );
   }
 
-  /** Ends the wait of all calls that are not first yet. */
+  /** At shutdown, ends the wait of all calls that are not yet first in their lock's queue. */
   dismissWaiters(): void {
     for (const queue of this.queues.values()) queue.dismissWaiters();
   }
 
   /**
-   * Waits for a permit, with which the call may request a connection from the pool.
+   * Waits until the call may use one of the `maxConnections`. With the returned permit, it may request a connection from the pool.
    *
    * @param isOfEndHook - whether a hook such as `afterTransactionCommit` has made the call. Such a call gets a permit at once, because the
    *   calls before it may be waiting for the connection that the hook still has.
@@ -203,8 +203,8 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits for a connection or permit, and explains a timeout. `waitTime: 0` only means "don't wait for a holder", so such a call may wait
-   * for `connectionWaitTime` here. Any other `waitTime` limits this wait, too.
+   * Waits until a call may take a connection, or until the call ahead of it has one, and explains a timeout. `waitTime: 0` only means
+   * "don't wait for a holder", so such a call may wait for `connectionWaitTime` here. Any other `waitTime` limits this wait, too.
    */
   private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
     const isWithin = (limit: number): Promise<boolean> =>

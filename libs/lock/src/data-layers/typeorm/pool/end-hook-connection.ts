@@ -6,7 +6,7 @@ import type { PooledConnection } from './pooled-connection.js';
 
 /**
  * Keeps a call's connection between the end of its transaction and its release. End hooks, such as a subscriber's `afterTransactionCommit`,
- * still use the connection in that time, for example to reset its tenant.
+ * still use the connection in that time, for example to reset a session setting such as `app.tenant_id`.
  */
 export class EndedConnection {
   /** How many queries and transactions of subscribers are using the connection. */
@@ -21,9 +21,9 @@ export class EndedConnection {
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // An end hook may need a second connection while the pool is full. This connection is then given up: at once if locked calls fill the
-    // pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead of released, because the hook
-    // may not have reset it yet.
+    // A hook such as `afterTransactionCommit` may need a second connection while the pool is full. This connection is then given up: at
+    // once if locked calls fill the pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead
+    // of released, because the hook may not have reset its session settings yet.
     call.giveUpConnection = () => {
       if (this.loans > 0) return;
       source.warnOnce(CONNECTION_GIVEN_UP_WARNING);
@@ -56,7 +56,10 @@ export class EndedConnection {
     return true;
   }
 
-  /** Called when the hooks are over. An unclean connection is ended, because it may still have a tenant or another setting. */
+  /**
+   * Returns the connection to the pool, once hooks such as `afterTransactionCommit` are over. With `isUnclean`, the connection is ended
+   * instead, because it may still have a session setting, such as a tenant id, that its next user must not get.
+   */
   release(isUnclean = false): Promise<void> | undefined {
     this.areHooksOver = true;
     this.isUnclean ||= isUnclean;

@@ -1,6 +1,9 @@
 import type { ConnectionGate } from './connection-gate.js';
 
-/** How long a call with a connection keeps its turns for keys that it has not requested yet. Short, because those keys may be free. */
+/**
+ * A call with several keys is first in the in-process queue of each key before it takes a connection. From then on, it keeps its place for
+ * a key that it has not requested yet only for this long. The time is short, because that key may be free, and other calls wait behind it.
+ */
 const MAX_UNUSED_TURN_MS = 100;
 
 /**
@@ -22,13 +25,17 @@ export class LaterKeyTurns {
   private readonly names = new Set<string>();
   private timer: NodeJS.Timeout | undefined;
 
-  /** @param first - the name of the call's first lock, for which the call already has its turn */
+  /** @param first - the name of the call's first lock, in whose queue the call is already first */
   constructor(
     private readonly gate: ConnectionGate,
     private readonly first: string,
   ) {}
 
-  /** @param enter - waits for one turn, and rejects if the turn doesn't come */
+  /**
+   * Waits until the call is first in the in-process queue of each of its `later` keys.
+   *
+   * @param enter - waits until the call is first in one key's queue, and rejects if that doesn't happen in time
+   */
   async take<Key extends { readonly name: string }>(
     later: readonly Key[],
     enter: (key: Key) => Promise<unknown>,
@@ -40,7 +47,7 @@ export class LaterKeyTurns {
     const unmarked = [first];
     for (const key of rising) {
       const { name } = key;
-      // Two keys may spell the same row differently. They then have the same lock, and need only one turn.
+      // Two keys may spell the same row differently. They then have the same lock, and the call enters that lock's queue only once.
       if (names.has(name)) continue;
       if (!gate.tryEnter(name)) {
         for (const earlier of unmarked.splice(0)) gate.advance(earlier, 'queued');
@@ -56,7 +63,10 @@ export class LaterKeyTurns {
     this.timer ??= setTimeout(() => this.end(), MAX_UNUSED_TURN_MS).unref();
   }
 
-  /** Runs `request`, which requests a lock from the database. If the call has the turn for that lock, the turn ends with the response. */
+  /**
+   * Runs `request`, which requests a lock from the database. If the call is first in that lock's in-process queue, it leaves the queue when
+   * the response arrives, so that the next call can go on.
+   */
   use<T>(name: string, request: () => Promise<T>): Promise<T> {
     if (!this.names.delete(name)) return request();
     this.gate.advance(name, 'asking');

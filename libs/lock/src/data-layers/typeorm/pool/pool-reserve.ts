@@ -2,8 +2,8 @@ import { AdmissionQueue } from './admission-queue.js';
 import { ResponseTimeout, type WaitLimit } from '../internals/call-wait-limit.js';
 
 /**
- * Makes the transactional calls of one pool leave its last connection free. A call may await work outside its transaction, as in `await
- * outsideLocks(…)`. If calls had all connections, that work would wait for ever.
+ * Makes the locked calls that have a transaction leave the last connection of their pool free. A call may await work outside its
+ * transaction, as in `await outsideLocks(…)`. If calls had all connections, that work would wait for ever.
  *
  * The reserve only delays a call, and never fails it. In these cases, a call requests the last connection anyway, and still has all of its
  * wait time:
@@ -64,8 +64,11 @@ export class PoolReserve {
   }
 }
 
-/** A smaller pool has no reserve, because a reserve would make all its calls run one at a time. */
+/** In a smaller pool, no connection is kept free, because that would make all locked calls run one at a time. */
 const MIN_POOL_SIZE = 3;
 
-/** If no call has ended for this long, a waiting call takes the last connection. So longer calls can't count on the reserve. */
+/**
+ * If no locked call has ended for this long, a waiting call takes the pool's last connection, which is otherwise kept free. So a call that
+ * runs for longer can't count on a free connection for its work in `outsideLocks()`.
+ */
 const MAX_STANDSTILL_MS = 5_000;

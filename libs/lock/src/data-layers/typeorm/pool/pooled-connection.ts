@@ -67,7 +67,10 @@ export class PooledConnection {
   private readonly driver: DriverConnection;
   /** The latest attempt to cancel a wait. */
   private cancelling: Promise<unknown> | undefined;
-  /** When the server last responded to a statement of a script, by `performance.now()`. During a `runAside`, this is in the future. */
+  /**
+   * When the server last responded during a `Script`, which sends several statements one after another, by `performance.now()`. While the
+   * script works on a second connection (`runAside`), this is set to a time in the future, so that this connection doesn't time out.
+   */
   private respondedAt = -Infinity;
   private readonly listener = (error?: unknown): void => {
     this.destroy(error instanceof Error ? error.message : 'the server ended the connection');
@@ -192,7 +195,8 @@ export class PooledConnection {
     return script({
       tag: this.tag,
       runAside: (statements) => {
-        // While the script uses another connection, this connection has no statement. So that time must not count as its silence.
+        // While these statements run on a second connection, the server has nothing to respond to on this one. So this connection's timeout
+        // is postponed for that time.
         this.respondedAt = performance.now() + SECOND_CONNECTION_TIMEOUT_MS;
         return this.database
           .runOnPoolOrSpare(statements, SECOND_CONNECTION_TIMEOUT_MS, SECOND_CONNECTION_POOL_WAIT_MS)
@@ -217,12 +221,12 @@ export class PooledConnection {
   }
 
   /**
-   * Cancels this connection's wait for a lock, over a second connection. That is needed when the call has given up, or the `cancelAfter` of
-   * a script has passed, because the server would otherwise take the lock later. The waiting statement may not have reached the server yet.
-   * So the cancellation is repeated until that statement has a response, for at most {@link CANCEL_LIMIT_MS}. Resolves to whether the
-   * response came.
+   * Cancels this connection's wait for a lock, over a second connection. That is needed when the call has given up, or a statement's own
+   * time limit (`cancelAfter`) has passed, because the server would otherwise take the lock later. The waiting statement may not have
+   * reached the server yet. So the cancellation is repeated until that statement has a response, for at most {@link CANCEL_LIMIT_MS}.
+   * Resolves to whether the response came.
    *
-   * @param poolLimit - milliseconds to wait for a connection of the pool, before the spare one is opened
+   * @param poolLimit - milliseconds to wait for a connection of the pool, before a connection outside the pool is opened
    */
   async cancel(
     response: Promise<unknown>,
@@ -301,12 +305,15 @@ export const CANCEL_LIMIT_MS = 1_000;
 /** The timeout for a ROLLBACK. After this time the connection is ended, which also rolls back. */
 export const ROLLBACK_LIMIT_MS = 5_000;
 
-/** The timeout for the statements that a script runs on a second connection. `createRowAside` gives MySQL the same timeout. */
+/**
+ * The timeout for statements that taking a lock needs on a second connection, such as the insert of the lock's row on MySQL.
+ * `createRowAside` gives MySQL the same timeout.
+ */
 const SECOND_CONNECTION_TIMEOUT_MS = 5_000;
 
 /**
- * How long such statements wait for the pool before they use the spare connection. Short, because the pool may be full of transactions that
- * wait for this very holder.
+ * How long a lock's statement that needs a second connection waits for the pool, before it opens a connection outside the pool. The time is
+ * short, because the pool may be full of transactions that wait for this very lock.
  */
 const SECOND_CONNECTION_POOL_WAIT_MS = 2;
 

@@ -2,10 +2,16 @@ import { callsAround } from '../../../core/call/holding-call.js';
 import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/pool-inspection.js';
 import type { Source } from '../internals/private-members.js';
 
-/** The pool requests that locked calls have made, whether or not they were moved. A later call never moves ahead of one of these. */
+/**
+ * The entries that locked calls have added to the pool's queue of connection requests. When a later locked call is moved forward in that
+ * queue, it never passes one of these.
+ */
 const callRequests = new WeakSet<object>();
 
-/** The pool requests directly before which a call has already been inserted. */
+/**
+ * The requests in the pool's queue that a locked call has already been inserted directly before. A call that must alternate with other
+ * requests doesn't pass these, so that they don't starve.
+ */
 const overtaken = new WeakSet<object>();
 
 /**
@@ -28,7 +34,7 @@ export class PoolQueuePosition {
     private readonly alternates: boolean,
   ) {}
 
-  /** The position at the current end of the queue. */
+  /** Records the current end of the pool's queue as the position of a call that has just arrived. */
   static last(source: Source): PoolQueuePosition {
     return new PoolQueuePosition(source, false).record();
   }

@@ -12,7 +12,9 @@ import { attempt } from '../../../utils/provider-proxies.js';
 type Reader = (text: string) => string | undefined;
 
 /**
- * @param read - the reader of the column without its transformers
+ * Returns a function that turns a segment of a lock key into the value that a column with transformers stores for it.
+ *
+ * @param read - parses a text as a value of the column, without the transformers
  * @param asLoaded - turns a stored value into what the driver gives to `from()`
  */
 export function transformingReader(

@@ -14,9 +14,9 @@ import { HeldRow } from './held-row.js';
 import type { MappedRow } from './mapped-rows.js';
 
 /**
- * Locks an entity's row in a second step, after the lock on its key. This is needed if the application has hooks, which may choose the
- * schema of the row's table, or the rows that are visible there. So the row is locked by a query that passes those hooks, as the method's
- * own queries do.
+ * Locks an entity's row in a second step, after the lock on its key. This is needed if the application has hooks such as `beforeQuery`. In
+ * a multi-tenant application, those may choose the schema of the row's table, or the rows that are visible there. So the row is locked by a
+ * query that passes those hooks, as the method's own queries do.
  */
 export class DeferredRowLock {
   /** Set once the row is found and locked. */
@@ -29,9 +29,9 @@ export class DeferredRowLock {
   ) {}
 
   /**
-   * Returns the script that locks the row.
+   * Returns a function that sends the statements which lock the row.
    *
-   * @param isJoined - whether the call has joined an open transaction, which must survive if the script fails
+   * @param isJoined - whether the call runs in a transaction that was already open, which must survive if those statements fail
    */
   lock({ read, waitTime }: LockParams, isJoined: boolean): Script {
     const { key, row, session } = this;
@@ -55,7 +55,8 @@ export class DeferredRowLock {
   }
 
   /**
-   * Returns a script that runs `join`, and then locks the row if `join` has got the key. The script's results are those of `join`.
+   * Returns a function that sends `join`, the statements that lock the key in an open transaction. If they get the key, the function then
+   * locks the entity's row. Its results are those of `join`.
    *
    * @param unreserve - the statement that cancels the `holdAtLeast` which `join` has written. It is sent if the row is not locked.
    */

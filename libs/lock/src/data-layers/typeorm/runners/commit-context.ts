@@ -7,9 +7,10 @@ import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 
 /**
- * Captures the async context in which the locked method commits a query runner. Subscribers get the event of that commit only after the
- * call's real end, and may collect their own events in that context. The returned function runs the broadcast in the application's part of
- * the context. The transactions that the context had are over by then, and the broadcast counts as an end hook.
+ * Captures the async context in which a locked method calls `commitTransaction()` on a query runner of its own. That commit only releases a
+ * savepoint, so subscribers get its event later, after the locked call's real end. They may have collected their own events in that async
+ * context. So the returned function runs the broadcast with the application's values of that context, but outside its transactions, which
+ * are over by then. The library treats the broadcast like any other `afterTransactionCommit` hook of the call.
  *
  * The event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone. There is no event if
  * the database never responded to the commit. The event names the method's runner, which is inactive by then, and comes before the call's

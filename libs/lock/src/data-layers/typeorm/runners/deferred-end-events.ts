@@ -8,7 +8,7 @@ export function isEndEvent(event: SubscriberEvent): event is EndEvent {
   return event === 'AfterTransactionCommit' || event === 'AfterTransactionRollback';
 }
 
-/** Broadcasts an end event to the subscribers, on one runner. */
+/** Broadcasts `afterTransactionCommit` or `afterTransactionRollback` to the subscribers, as an event of one query runner. */
 export type BroadcastEnd = (event: EndEvent) => Promise<void>;
 
 export interface RunnerCommit {
@@ -18,25 +18,26 @@ export interface RunnerCommit {
 
 interface DeferredEnd extends RunnerCommit {
   /**
-   * TypeORM's `transactionDepth` of the application's runner around this commit. A nested `startTransaction()` on that runner creates no
-   * `Level`, so only the depth shows which of its rollbacks undoes this commit.
+   * If the locked call runs inside a transaction of the application: the `transactionDepth` that this transaction's runner had at the
+   * commit. The library doesn't track a nested `startTransaction()` on that runner as a `Level`. So only the depth shows whether a later
+   * nested rollback undoes this commit.
    */
   depth: number;
   isUndone: boolean;
 }
 
 /**
- * The deferred end events of one transaction. When a joined runner commits its outermost transaction, it only releases a savepoint. A
- * subscriber that publishes events after a commit must not do so yet. So subscribers get the event when the real transaction has ended: a
- * commit event if the rows were stored, and otherwise a rollback event.
+ * The `afterTransactionCommit` events that are held back until one transaction ends. When a locked method commits a query runner of its
+ * own, that only releases a savepoint in the lock's transaction. A subscriber that publishes events after a commit must not do so yet. So
+ * subscribers get the event when the real transaction has ended: a commit event if the rows were stored, and otherwise a rollback event.
  */
 export class DeferredEndEvents {
   private readonly ends: DeferredEnd[] = [];
 
   /**
-   * @param isOwnFirst - whether the real transaction's end is broadcast first, because subscribers have collected older events on its
-   *   runner. It must return false if that transaction's hooks may have to reset the session's tenant, because those hooks must be the last
-   *   to use the connection.
+   * @param isOwnFirst - whether subscribers get the real transaction's event before the held-back ones, because they have collected older
+   *   events on its runner. It must return false if the real transaction's hooks may have to reset a session setting, such as `SET
+   *   app.tenant_id`, because those hooks must be the last to use the connection.
    */
   constructor(private readonly isOwnFirst: () => boolean) {}
 
@@ -45,8 +46,8 @@ export class DeferredEndEvents {
   }
 
   /**
-   * Called when a nested transaction of the application's runner has ended, and left the runner at this depth. A rollback undoes the
-   * commits that were inside it.
+   * Called when a nested transaction of the application's runner has ended, and left the runner at this depth. If it was rolled back, the
+   * commits inside it are undone, and subscribers will get `afterTransactionRollback` for them.
    */
   noteNestedEnd(event: EndEvent, depth: number): void {
     for (const end of this.ends) {

@@ -1,10 +1,11 @@
 /**
- * An application may wrap `createQueryRunner()` after startup, and so around the library's patch. This file decides which runners such a
- * **late wrapper** gets inside a transactional call.
+ * An application may wrap `createQueryRunner()` after startup, and so around the library's patch, for example to send `SET app.tenant_id`
+ * on each new runner. This file decides which runners such a **late wrapper** gets inside a locked method with a transaction. There, one
+ * runner takes the connection from the pool, and all further runners share that connection.
  *
- * - If the wrapper replaces a lifecycle method of its runners, such as `connect` or `release`, it gets only the runner that has the
- *   connection. On a joined runner, its `release` would reset the tenant in the middle of the transaction.
- * - Otherwise the wrapper also gets each joined runner, because it may give each runner another tenant.
+ * - If the wrapper replaces a lifecycle method of its runners, such as `connect` or `release`, it gets only the runner that takes the
+ *   connection. On a further runner, its `release` would reset the tenant id in the middle of the transaction.
+ * - Otherwise the wrapper also gets each further runner, because it may set another tenant id for each.
  */
 import { wrapMethod } from '../../../utils/wrap-method.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
@@ -20,13 +21,19 @@ const LIFECYCLE_METHODS = [
   'release',
 ] as const;
 
-/** The methods that each runner had before the late wrappers got it. */
+/**
+ * The methods of each new runner, saved before the runner reaches a wrapper that the application has put around `createQueryRunner()` after
+ * startup. A comparison later shows which methods that wrapper has replaced.
+ */
 const earlyMethods = new WeakMap<
   Runner,
   { readonly query: Runner['query']; readonly lifecycle: readonly unknown[] }
 >();
 
-/** The joined runners whose `query` a late wrapper has wrapped. */
+/**
+ * The runners inside a locked method whose `query` was replaced by the application's wrapper of `createQueryRunner()`: see {@link
+ * queueWrappedQuery}.
+ */
 const queued = new WeakSet<JoinedRunner>();
 
 export function noteEarlyMethods(runner: Runner): void {
@@ -36,7 +43,11 @@ export function noteEarlyMethods(runner: Runner): void {
   });
 }
 
-/** Whether the late wrappers may get the joined runners of this transaction: see the two cases at the top of this file. */
+/**
+ * Whether the runners that share this transaction's connection may pass through a wrapper that the application has put around
+ * `createQueryRunner()` after startup. They may not if the wrapper replaces methods such as `release`, because its cleanup would then run
+ * in the middle of the transaction.
+ */
 export function mayWrapJoinedRunners(link: RunnerLink): boolean {
   if (link.hasOtherRunners) return true;
   if (!link.transaction.isOpen) return false;
@@ -48,8 +59,9 @@ export function mayWrapJoinedRunners(link: RunnerLink): boolean {
 }
 
 /**
- * If a late wrapper has wrapped a joined runner's `query`, this queues each call of that `query` as one unit. The wrapper may first set a
- * tenant and then send the query, and a parallel query must not reset the tenant in between.
+ * Called for a new runner that shares the connection of a lock's transaction. If the application has wrapped the runner's `query`, each
+ * call of that wrapper gets the connection to itself until it is done. The wrapper may first send `SET app.tenant_id` and then the query,
+ * and a parallel query must not change the tenant id in between.
  */
 export function queueWrappedQuery(runner: JoinedRunner): void {
   if (!Object.hasOwn(runner, 'query')) return;
@@ -64,8 +76,8 @@ export function queueWrappedQuery(runner: JoinedRunner): void {
 }
 
 /**
- * The `query` method of the host runner, for a query of `sender`. If the sender has the late wrappers itself, the host's copies of them are
- * left out, so that they don't run twice.
+ * Returns the `query` method with which `host`, the runner that has the transaction's connection, sends a query on behalf of `sender`. If
+ * the application has wrapped the `query` of both runners after startup, the host's wrapper is left out, so that it doesn't run twice.
  */
 export function queryOfHost(host: Runner, sender: JoinedRunner): Runner['query'] {
   return (queued.has(sender) ? earlyMethods.get(host)?.query : undefined) ?? host.query;

@@ -1,10 +1,10 @@
 /**
- * Manages `queryRunner.data` in a transactional call. Applications keep a tenant there, and subscribers collect events there to publish
- * them at the commit. There are three rules:
+ * Manages `queryRunner.data` inside a locked method with a transaction. Multi-tenant applications keep the tenant's id there, and
+ * subscribers collect events there to publish them at the commit. There are three rules:
  *
  * 1. As in TypeORM, each runner has its own `data`, and counts its own `transactionDepth`.
- * 2. If a runner has neither a transaction nor values of its own, as that of a repository, subscribers see the call's runner in its place.
- *    So they collect its events on the call's runner, and publish them at the call's commit.
+ * 2. If a runner has neither a transaction nor values of its own, as that of a repository, subscribers get the call's runner in its place.
+ * So they collect its events on the call's runner, and publish them at the call's commit.
  * 3. Where an event could still be lost, the call fails. The messages at the end of this file name those cases.
  */
 import { currentFrame, nodesOf, type TreeNode } from '../../../core/call-tree/frames.js';
@@ -14,11 +14,15 @@ import type { Runner } from '../internals/private-members.js';
 export type Data = Record<PropertyKey, unknown>;
 
 /**
- * The values that the application's wrappers have put on the call's runner, such as a tenant. Those wrappers don't run for joined runners,
- * so joined runners inherit the values from here.
+ * The values, such as a tenant's id, that the application's wrappers of `createQueryRunner()` or `connect()` have put on the runner that
+ * took a locked call's connection. Those wrappers don't run for the further runners that the locked method creates, so those runners
+ * inherit the values from here.
  */
 export class InheritedData {
-  /** The host's `data` before any subscriber has run, so it contains no events. Undefined if the wrappers have stored nothing. */
+  /**
+   * A copy of `data` of the runner that took the connection, from before any subscriber has run, so it contains no collected events.
+   * Undefined if the application's wrappers have stored nothing there.
+   */
   private wrapperValues: Data | undefined;
   private valuesAfterStart: Data | undefined;
   private properties: readonly PropertyKey[] = [];
@@ -51,8 +55,9 @@ export class InheritedData {
   }
 
   /**
-   * Creates the `data` of a joined runner. It starts from a sample runner, because only a new runner shows whether the wrappers give each
-   * runner new objects, or give all runners the same ones.
+   * Creates the `data` of a runner that is created inside a locked method. It starts from the `data` of a throwaway runner that has passed
+   * the application's wrappers of `createQueryRunner()`. Only a new runner shows whether those wrappers give each runner new objects, or
+   * give all runners the same ones.
    */
   newData(): object {
     if (this.wrapperValues === undefined) return {};
@@ -62,16 +67,16 @@ export class InheritedData {
   }
 
   /**
-   * Copies the host's custom properties to a joined runner, before that runner's start hooks. Objects are left out, because they may be
-   * lists of events.
+   * Called before `beforeTransactionStart` of a `runner` that begins a transaction inside a locked method. Copies to it the properties that
+   * the application has added to `host`, the runner that has the connection. Objects are left out, because they may be lists of events.
    */
   passProperties(host: Runner, runner: Runner): void {
     copyValues(host, runner, this.properties);
   }
 
   /**
-   * Called after a joined runner's start hooks. Copies the values that its `data` still lacks, because only a wrapper of
-   * `startTransaction()` sets them.
+   * Called after `afterTransactionStart` of a runner inside a locked method. Copies the values that its `data` still lacks from the runner
+   * that has the connection. Such values come from the application's wrapper of `startTransaction()`, which has run only for that runner.
    */
   passLateValues({ data }: Runner): void {
     if (this.valuesAfterStart !== undefined) copyValues(this.valuesAfterStart, Object(data) as Data);
@@ -85,7 +90,10 @@ function copyValues(from: object, to: object, names: readonly PropertyKey[] = Re
   }
 }
 
-/** A `save()` or `remove()` on a runner without a transaction of its own. */
+/**
+ * A running `save()` or `remove()` that writes directly in a locked call's transaction, because its runner has begun no transaction of its
+ * own.
+ */
 export interface RunningSave extends TreeNode {
   isOver: boolean;
   readonly runner: object;
@@ -109,14 +117,15 @@ export function isInSaveBesideTransaction(): boolean {
 }
 
 /**
- * Marks the async context of any other `save()` or `remove()` that may begin its own transaction. The node counts as over from the start,
- * so that timers which subscribers start don't keep it in memory.
+ * Marks the async context of a `save()` or `remove()` that may begin its own transaction, and for which {@link SAVE_BESIDE_TRANSACTION}
+ * doesn't apply. `isOver` is true from the start, so that timers which subscribers start don't keep this marker in their context.
  */
 export const STANDALONE_SAVE: TreeNode = { kind: 'step', isOver: true };
 
 /**
- * Whether the running code is TypeORM's own code of such a `save()`. The manual-transaction node that its `startTransaction()` adds to the
- * async context then reaches no other code.
+ * Whether the running code is TypeORM's own code of a `save()` or `remove()` that begins its own transaction. The patched
+ * `startTransaction()` records that transaction in the async context. Inside a save, that record can't leak to the application's calling
+ * code.
  */
 export function isSaveOwnCode(): boolean {
   const node = currentFrame()?.node;

@@ -1,6 +1,7 @@
 /**
- * The base class of TypeORM's two links: `LockLink` for the transaction of a lock, and `ApplicationLink` for a transaction that the
- * application began. It has what both share: the gate for queries, the events of nested transactions, and the tenant settings.
+ * The base class of the two classes that send a transaction's SQL through TypeORM: `LockLink` for a transaction that a locked call began,
+ * and `ApplicationLink` for one that the application began. It has what both share: the checks and the queue for queries, the events of
+ * nested transactions, and session settings such as a tenant's id.
  */
 import { Readable } from 'node:stream';
 import { promisify } from 'node:util';
@@ -31,7 +32,10 @@ import { RawSavepoints, RawLevels } from '../../../transactions/state/raw-savepo
 import { InheritedData } from './runner-data.js';
 import { onStandIn, replayStartSubscribers } from './start-hook-stand-in.js';
 
-/** Watches the connection of a transaction that has locks or fences in the database. `LockSession` implements it. */
+/**
+ * Watches the connection of a transaction that has taken a lock or written a fencing token in the database, to notice when the transaction
+ * is lost. `LockSession` implements it.
+ */
 export interface ConnectionGuard {
   /** The name of the lock's strategy, for errors. */
   readonly strategy: string | undefined;
@@ -40,7 +44,7 @@ export interface ConnectionGuard {
   /** Sends a query, and checks by its response that the server still holds the transaction. */
   send<T>(query: () => Promise<T>): Promise<T>;
   watch(stream: Readable): void;
-  /** A savepoint was rolled back. */
+  /** Called after a savepoint's rollback, which frees the database locks that were taken inside that savepoint. */
   undone(): void;
   /** Called before the rollback. Waits for the running query, and ends that query if it takes too long. */
   stop(): Promise<void>;
@@ -55,25 +59,31 @@ export interface ConnectionLender {
   takeBack(runner: object): boolean;
 }
 
-/** The link of a transaction on a TypeORM query runner: one of a lock, or one that the application began. */
+/** Sends the SQL of one transaction on a TypeORM query runner. Either a locked call or the application has begun that transaction. */
 export abstract class RunnerLink implements GatedLink<Runner> {
   readonly kind = 'runner';
   readonly releasesBeforeRollback = true;
   readonly transaction: Transaction;
   readonly gate: QueueingGate<Runner> = new QueueingGate(this);
   abstract readonly begunBy: Link['begunBy'];
-  /** Set once the transaction has locks or fences in the database. */
+  /**
+   * Watches the connection for the loss of the transaction. Set once a locked call with `typeormLock()` or `transaction: true` uses the
+   * transaction.
+   */
   guard: ConnectionGuard | undefined;
-  /** Absent in the transaction of a lock, because READ COMMITTED keeps no snapshot. */
+  /**
+   * Tracks whether the transaction's REPEATABLE READ snapshot is older than one of its locks. Absent if a locked call has begun the
+   * transaction, because that uses READ COMMITTED, which keeps no snapshot.
+   */
   declare readonly snapshot?: Snapshot;
-  /** The query runner that subscribers see. */
+  /** The query runner that subscribers get as `event.queryRunner` for this transaction. */
   abstract readonly runner: Runner;
   /**
    * Whether a wrapper that the application has put around `createQueryRunner()` after startup returns runners of its own, as in a test. The
    * call's queries then use those runners.
    */
   hasOtherRunners = false;
-  /** Lends the connection of a call to its end hooks. */
+  /** Set after the transaction's end. Lends its connection to hooks such as `afterTransactionCommit`. */
   ended: ConnectionLender | undefined;
   /**
    * Counts everything that may change what a query reads in this transaction. By this count, `lockedRow()` knows whether the row that the
@@ -88,7 +98,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   readonly settings: TransactionSettings = new TransactionSettings(this);
   readonly hookSettings: HookSettings = new HookSettings(this);
   readonly inherited: InheritedData;
-  /** The joined runners that have begun a transaction. The key is the savepoint of a runner's outermost transaction. */
+  /**
+   * The runners that a locked method has created and begun a transaction on. Each such transaction is a savepoint, and the key is the
+   * savepoint of the runner's outermost one.
+   */
   owners: WeakMap<Level, Runner> | undefined;
   /**
    * Whether subscribers may have collected events on {@link runner}. A later `dataSource.transaction()` then uses that same runner. If it
@@ -99,7 +112,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   protected deferredEnds: DeferredEndEvents | undefined;
   /** What statements have changed in the database session, such as its settings. Undefined until a statement may have done so. */
   protected sessionChanges: SessionChanges | undefined;
-  /** The levels of locked calls that have sent a statement which may have changed the session. */
+  /**
+   * The transactions and savepoints in which a locked call has sent a statement that may have changed the database session, such as a
+   * `SET`. If one of them is rolled back, the statement that resets the change may never have run.
+   */
   private changingLevels: Set<Level> | undefined;
   /** The savepoints that the application has begun by SQL, or by a nested `startTransaction()` of its own runner. */
   readonly rawLevels = new RawLevels();
@@ -116,7 +132,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   /** Sends a query on the transaction's connection, without waiting in the queue. */
   protected abstract sendNow(sql: string): Promise<unknown>;
 
-  /** Called when a savepoint has begun that would be a separate transaction without the lock. */
+  /**
+   * Called when code has begun a savepoint that would be a separate transaction without the lock, as with `dataSource.transaction()` inside
+   * a locked method.
+   */
   protected noteScope?(scope: Level, isolation: unknown): void;
 
   /** Resolves to the transaction's connection of `pg` or `mysql2`. */
@@ -132,22 +151,23 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Whether the application has wrapped `commitTransaction()` or `release()`. Such a wrapper runs only for the host runner, and may look
-   * for events in the host's `data`.
+   * Whether the application has wrapped `commitTransaction()` or `release()`. Such a wrapper runs only for the runner that has taken the
+   * connection, and may look for events to publish in that runner's `data`.
    */
   get hasWrappedEnd(): boolean {
     return isWrapped(this.host, 'commitTransaction') || isWrapped(this.host, 'release');
   }
 
   /**
-   * Whether the application's wrapper of `startTransaction()` must run again for a savepoint: see `start-hook-stand-in.ts`. That is not done if the
-   * end is wrapped too, because the two wrappers may count transactions, and the stand-in runner never ends one.
+   * Whether the application's wrapper of `startTransaction()` must run again for each savepoint, because it may send a setting such as `SET
+   * app.tenant_id`. The wrapper then runs on a throwaway runner that is never committed or released: see `start-hook-stand-in.ts`. So that
+   * is not done if `commitTransaction()` or `release()` is wrapped too, because the two wrappers may count open transactions.
    */
   private get needsStartWrapper(): boolean {
     return isWrapped(this.host, 'startTransaction') && !this.hasWrappedEnd;
   }
 
-  /** 1 in the transaction itself, and 1 more in each savepoint. */
+  /** The nesting depth: 1 in the transaction itself, and 1 more in each savepoint. */
   get depth(): number {
     return 1 + this.transaction.openSavepoints;
   }
@@ -164,7 +184,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.guard?.tellLoss(loss);
   }
 
-  /** Sends a statement that does nothing. The guard reads from the server's status in the response whether the transaction is open. */
+  /**
+   * Checks that the transaction is still open on MySQL or MariaDB, by sending a statement that does nothing. `LockSession` reads the answer
+   * from the server's status in the response.
+   */
   checkOpen(): Promise<unknown> {
     return this.send('DO 0');
   }
@@ -179,7 +202,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return this.watchResponse(() => this.sendNow(sql));
   }
 
-  /** Sends a statement directly through the driver. TypeORM would run the application's query hooks, which may set a tenant themselves. */
+  /**
+   * Sends a statement directly through `pg` or `mysql2`, for example to restore a session setting. TypeORM would run the application's
+   * query hooks, and in a multi-tenant application those may send a `SET` of their own.
+   */
   sendWithoutHooks(sql: string, parameters?: unknown): Promise<unknown> {
     return this.watchResponse(async () => {
       const client = (await this.connect()) as {
@@ -206,7 +232,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     this.guard?.undone();
   }
 
-  /** Counts a query in {@link uses} as soon as it is made, because a later read would have to wait for this query and see its effect. */
+  /**
+   * Counts a query in {@link uses}, so that `lockedRow()` reads its row again. The query counts as soon as it is made, even if it is still
+   * queued, because a later read would have to wait for this query and see its effect.
+   */
   noteUse(): void {
     this.uses += 1;
   }
@@ -234,7 +263,11 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return this.runnerAt(level) === this.runner;
   }
 
-  /** Called before the method of a nested call. Gives that call the tenant that the start hooks would give a transaction of its own. */
+  /**
+   * Called before the method of a nested locked call, which runs in a savepoint. A multi-tenant application may set its tenant id in a hook
+   * such as `afterTransactionStart`. This runs those hooks again, so that the nested call gets the tenant id that a transaction of its own
+   * would get.
+   */
   beforeMethod(): Promise<void> | undefined {
     if (this.transaction.newestLevel === this.transaction.root) return undefined;
     if (!this.needsStartWrapper && !hasStartSubscribers(this.source)) return undefined;
@@ -242,7 +275,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
       .run((hasSetTenant) => this.runStartHooks(hasSetTenant))
       ?.then((hasOtherTenant) => {
         const [call] = callsAround();
-        // Only the lease of a key that locks an entity's row has a `row`. That row was locked under the outer call's tenant.
+        // The hooks may have set another tenant id than the outer call has. That is an error if this call has locked an entity's row,
+        // because the row was looked up under the outer call's tenant id. Only the lease of such a lock has a `row`.
         if (!hasOtherTenant || !call.holds.some(({ granted }) => Reflect.get(granted.lease, 'row'))) return;
         throw new LockConfigurationError(
           `${call.label} has another tenant than the call around it, whose tenant has locked its row. Make that call in outsideLocks().`,
@@ -267,7 +301,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
       this.hasEvents ||= effectOf(sql, this.family) !== 'none';
   }
 
-  /** Runs one query of the application through the gate. */
+  /** Runs one query of the application. The `gate` decides whether the query may run, and queues it for the transaction's connection. */
   query<T>(
     sql: string,
     inside: (sql: string) => Promise<T>,
@@ -276,7 +310,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     parameters?: unknown,
   ): Promise<T> {
     const counted = (text: string): Promise<T> => {
-      // The query is counted a second time, because a lock may have read its row while this query waited in the queue.
+      // `uses` has already counted this query when it was made. It counts the query again now, because a lock may have read its row for
+      // `lockedRow()` while this query waited in the queue, and the query may change that row.
       this.uses += 1;
       return inside(text);
     };
@@ -293,8 +328,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
     return response.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
-      // The guard has already passed the error to `Ending`. On PostgreSQL, or if the connection has ended, the error alone shows what is
-      // lost. After an error from MySQL or MariaDB, `Ending` must still find out whether the transaction is open.
+      // The statement has failed, and `LockSession` has already reported that to `ending`. On PostgreSQL, or if the connection has ended,
+      // the error alone shows what is lost. After an error from MySQL or MariaDB, `ending` must still find out whether the transaction is
+      // open.
       if (lockedFamily === 'mysql' && isRefusal(error))
         await ending.handleFailedStatement(error, lockedFamily, { mayBeInSavepoint: this.depth > 1 });
       throw ending.errorFor(error);
@@ -315,8 +351,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * The session changes that may have been left behind, because the library may have rejected the statement that resets them. That can
-   * happen after the transaction has failed, or in a call that was rolled back.
+   * The changes to the database session, such as a `SET search_path`, that may still be on the connection, because the library may have
+   * rejected the statement that resets them. That can happen after the transaction has failed, or in a call that was rolled back.
    */
   protected get leftoverChanges(): SessionChanges | undefined {
     const { sessionChanges, changingLevels, transaction } = this;
@@ -338,8 +374,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Runs a statement or a begin of a runner that has a transaction. The work gets the settings, such as the tenant, of the runner's `own`
-   * transaction, even if the code is inside the callback of another transaction. That is not needed if both transactions have this runner.
+   * Runs a query or a `startTransaction()` of a runner that has begun the transaction `own`. The work gets the session settings of `own`,
+   * such as a tenant id, even if the code is inside the callback of another nested transaction with other settings. Nothing needs switching
+   * if both transactions belong to this runner.
    */
   throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
     const { level } = this.transaction;
@@ -347,8 +384,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * The runner that subscribers see for work in a level. If a joined runner's open transaction is around the level, subscribers see that
-   * runner, because its rollback undoes the work. Otherwise they see the main runner.
+   * Returns the runner that subscribers get as `event.queryRunner` for work in this transaction or savepoint. If the locked method has
+   * begun a transaction on a runner of its own, and the work is inside that transaction, they get that runner, because its rollback undoes
+   * the work. Otherwise they get {@link runner}.
    */
   runnerAt(level: Level): Runner {
     for (let each: Level | undefined = level; this.owners && each !== undefined; each = each.parent) {
@@ -378,7 +416,7 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   /**
    * Begins a savepoint for a nested transaction of the application, and broadcasts the start events as TypeORM does.
    *
-   * @param onBegun - called with the new level, before `afterTransactionStart` is broadcast
+   * @param onBegun - called with the new savepoint, before `afterTransactionStart` is broadcast
    */
   async beginNested(
     runner: Runner,
@@ -426,7 +464,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     await this.broadcastNested(runner, event, undefined, broadcastEnd && (() => broadcastEnd(event)));
   }
 
-  /** Defers the event of a joined runner's outermost commit until the real transaction has ended. */
+  /**
+   * Called when a locked method commits a query runner of its own, which only releases a savepoint. Holds `afterTransactionCommit` back
+   * until the real transaction has ended.
+   */
   deferEndEvent(commit: RunnerCommit, depth = 1): void {
     const { hasEvents, hookSettings } = this;
     this.deferredEnds ??= new DeferredEndEvents(() => hasEvents && !hookSettings.hasSessionSettings);
@@ -457,7 +498,10 @@ export function isRunnerLink(link: Link): link is RunnerLink {
   return link.kind === 'runner';
 }
 
-/** The link of a transaction that is known to be one of TypeORM on PostgreSQL, MySQL or MariaDB. */
+/**
+ * Returns a transaction's `RunnerLink`. Use this only for a TypeORM transaction on PostgreSQL, MySQL or MariaDB, because it throws for any
+ * other.
+ */
 export function runnerLinkOf({ link }: Transaction): RunnerLink {
   if (isRunnerLink(link)) return link;
   throw new TypeError('This transaction has no query runner.');

@@ -1,5 +1,6 @@
 /**
- * Keeps TypeORM's hooks and query runners from changing a locked call's settings, such as its tenant.
+ * Keeps TypeORM's hooks and query runners from changing the session settings of a locked call's connection. In a multi-tenant application,
+ * such a setting (`SET app.tenant_id`, `SET search_path`) decides whose rows the call sees.
  *
  * `transactions/tenants` undoes a setting at the end of the inner transaction that has made it. But hooks and query runners can also make a
  * setting outside any transaction, for a connection that they take for their own. Inside a locked call, that connection is the call's, so
@@ -8,7 +9,7 @@
  * - `beforeTransactionStart` may only repeat a statement that was sent at the start of the call's own transaction.
  * - A query runner without a transaction of its own must not replace a setting that other code has made.
  * - If a query runner has only repeated other code's setting, the runner's later reset of that setting is skipped.
- * - If an end hook of an inner transaction resets a setting for the pool, that reset is skipped.
+ * - If `afterTransactionCommit` or `afterTransactionRollback` of an inner transaction resets a setting, that reset is skipped.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -38,9 +39,14 @@ interface Owner {
   sendWithoutHooks(...query: Query): Promise<unknown>;
 }
 
-/** The joined runner that sends a statement. */
+/**
+ * The query runner through which code inside a locked method sends a statement. The runner shares the connection of the lock's transaction.
+ */
 interface Sender {
-  /** Whether the runner has no open transaction, and is neither the main runner nor that of a query builder. */
+  /**
+   * Whether this is a plain runner from `createQueryRunner()` without an open transaction, so that no transaction's end would undo its
+   * settings. False for the runner that subscribers get, and for one that a SELECT builder has created.
+   */
   readonly isBare: boolean;
   readonly isReleased: boolean;
 }
@@ -50,31 +56,54 @@ interface InnerHook extends TreeNode {
   readonly event: SubscriberEvent;
 }
 
-/** For each setting: the statement that has last changed it, and all runners that have sent that statement. */
+/**
+ * For each session setting, such as `app.tenant_id`: the statement that has last changed it, and all runners that have sent that statement.
+ */
 type Changes = Map<string, { readonly query: Query; readonly senders: Set<Sender | undefined> }>;
 
-/** Applies the rules at the top of this file to the statements of one transaction. */
+/**
+ * Checks the statements of one transaction that change a session setting, such as `SET app.tenant_id`. Hooks and query runners inside a
+ * locked call all share the call's connection. So a statement of theirs is skipped or rejected if it would change a setting for the rest of
+ * the call.
+ */
 export class HookSettings {
-  /** False until the start hooks of the transaction have run. */
+  /** False until `startTransaction()` and its hooks, such as `afterTransactionStart`, have run for the transaction. */
   hasStarted = false;
-  /** True once the call has begun to commit. From then on, statements count as those of its end hooks. */
+  /**
+   * True once the locked call has begun to commit. From then on, statements are taken to come from hooks such as `beforeTransactionCommit`,
+   * and not from the method.
+   */
   isCommitting = false;
-  /** The statements with which the start hooks have changed settings. The hooks of an inner transaction may repeat these statements. */
+  /**
+   * The statements, such as `SET app.tenant_id`, with which the application's hooks have changed settings at the start of the transaction.
+   * The hooks of an inner transaction may repeat these statements.
+   */
   private startStatements: Query[] | undefined;
-  /** The changes in each **scope**, which is a savepoint with `ownsSettings`. The root level stands for the code outside all scopes. */
+  /**
+   * The session settings that were changed in each inner transaction whose settings end with it, which is a savepoint with `ownsSettings`.
+   * The entry of the transaction's `root` has the changes outside all such savepoints.
+   */
   private changes: WeakMap<Level, Changes> | undefined;
   /**
-   * The statement that has last made each setting outside all scopes. PostgreSQL's local settings are left out, because they end anyway.
+   * For each session setting, the last statement that has set it outside all inner transactions. PostgreSQL's `SET LOCAL` is left out,
+   * because its value ends with the transaction anyway.
    */
   private sessionStatements: Map<string, Query> | undefined;
-  /** The names in {@link sessionStatements} whose value a scope has since changed for the whole session. */
+  /**
+   * The settings in {@link sessionStatements} that an inner transaction has since changed for the whole session. {@link restoreSession}
+   * sets them back before the COMMIT.
+   */
   private replaced: Set<string> | undefined;
-  /** The runners whose reset was skipped. They may only send further resets, because any other statement would get the wrong tenant. */
+  /**
+   * The runners that have tried to reset a setting, such as a tenant id, which other code on the connection still needs. The library has
+   * skipped that reset. Such a runner may only send further resets, because any other statement would run with the value that the runner
+   * believes it has removed.
+   */
   private runnersWithSkippedReset: WeakSet<Sender> | undefined;
 
   constructor(private readonly link: Owner) {}
 
-  /** Whether a statement outside all scopes has made a setting that outlasts the transaction. */
+  /** Whether a statement outside all inner transactions has changed a session setting in a way that outlasts the transaction. */
   get hasSessionSettings(): boolean {
     return this.sessionStatements !== undefined;
   }
@@ -91,8 +120,9 @@ export class HookSettings {
   }
 
   /**
-   * Checks each query of the transaction. Returns undefined if the query may be sent. Otherwise it returns the query's result: an empty one
-   * for a skipped reset, or a rejection.
+   * Checks each query of the transaction for a change of a session setting that other code on the connection relies on. Returns undefined
+   * if the query may be sent. Otherwise the query is not sent, and this returns its result: an empty one if it is a reset that can be
+   * skipped, or else a rejection.
    */
   intercept(text: string, parameters: unknown, level?: Level, sender?: Sender): Promise<unknown> | undefined {
     const { family, transaction, source } = this.link;
@@ -115,14 +145,15 @@ export class HookSettings {
     const event = cause !== undefined && isRunningHook(cause) ? cause.event : undefined;
     const lastOf = (name: string): ReturnType<Changes['get']> =>
       this.changes?.get(scope)?.get(name) ?? this.changes?.get(transaction.root)?.get(name);
-    // Whether this statement would replace a value that other code still relies on.
+    // Whether this statement would replace the value of a session setting that other code on the connection still relies on.
     const isOfOther = (name: string): boolean => {
       const last = lastOf(name);
       if (last === undefined || isDeepStrictEqual(last.query, query)) return false;
       return [...last.senders].some((each) => each !== sender && each?.isReleased !== true);
     };
-    // An end hook of an inner transaction resets the tenant, because it expects the connection to go back to the pool. The reset is
-    // skipped, because the call goes on, and the call's own end hooks will reset the tenant.
+    // In a multi-tenant application, `afterTransactionCommit` or `afterTransactionRollback` may reset the tenant id, because the hook
+    // expects the connection to go back to the pool. After an inner transaction, that reset is skipped. The locked call goes on, and the
+    // same hook will run again at its end.
     if (event === 'AfterTransactionRollback' || event === 'AfterTransactionCommit')
       if (names.some(isOfOther))
         return changesMoreThanSettings(sql, family) ? Promise.reject(this.refuse()) : Promise.resolve([]);
@@ -142,7 +173,10 @@ export class HookSettings {
     return undefined;
   }
 
-  /** The scope that a setting in this level belongs to. If a start hook runs again for a nested call, that call is the hook's scope. */
+  /**
+   * Finds the inner transaction whose end undoes a setting that is made in this savepoint. Returns the `root` if there is none. While a
+   * hook such as `afterTransactionStart` runs again for a nested locked call, the setting belongs to that call's savepoint.
+   */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;
     const owner = settingsOwnerAround();
@@ -166,14 +200,17 @@ export class HookSettings {
     }
   }
 
-  /** Called when a runner begins its outermost transaction. Fails the call if that runner's reset was skipped. */
+  /**
+   * Called when a runner begins its outermost transaction. Fails the locked call if the library has skipped that runner's reset of a
+   * session setting, because the new transaction would run with the old value.
+   */
   noteBegin(sender: Sender): void {
     if (this.runnersWithSkippedReset?.has(sender) === true) throw this.refuse();
   }
 
   /**
-   * Sends again each setting of the session that an inner transaction has replaced. This is called before the COMMIT, because the call's
-   * end hooks need the call's own tenant.
+   * Sends again each setting of the session that an inner transaction has replaced. This is called before the COMMIT, because the locked
+   * call's hooks, such as `afterTransactionCommit`, must see the call's own values, such as its tenant id.
    */
   restoreSession(): Promise<unknown> | undefined {
     const { replaced, sessionStatements = [], link } = this;
@@ -184,8 +221,8 @@ export class HookSettings {
   }
 
   /**
-   * Fails the whole call. Throwing is not enough, because a method that catches the error would go on with another tenant, or without the
-   * rejected work.
+   * Fails the whole locked call, because of a statement that would change a shared session setting, such as a tenant id. Throwing is not
+   * enough, because a method that catches the error would go on with the wrong setting, or without the rejected work.
    */
   private refuse(): Error {
     const error = new LockConfigurationError(OTHER_TENANT, { key: this.link.transaction.firstKey });
@@ -197,8 +234,8 @@ export class HookSettings {
 const DONE = Promise.resolve();
 
 /**
- * Runs a `dataSource.query()`, and marks it if it may change a setting. Without a runner as its argument, such a query counts as the locked
- * method's own statement, and the method may change its own tenant.
+ * Runs a `dataSource.query()`. If its SQL may change a session setting, as `SET app.tenant_id` does, and it has no runner as an argument,
+ * this marks it as the locked method's own statement. The method may change its own settings, whereas a separate query runner may not.
  */
 export function asRawQuery<T>([query, , runner]: Parameters<Source['query']>, send: () => T): T {
   if (runner || levelAround() === undefined || !mayChangeSettings(textOfQuery(query))) return send();
@@ -207,8 +244,8 @@ export function asRawQuery<T>([query, , runner]: Parameters<Source['query']>, se
 }
 
 /**
- * Whether this query comes from {@link asRawQuery}. The text is compared, because the application's wrapper of `dataSource.query()` may
- * send other statements on a runner of its own.
+ * Whether the application has passed this very query to `dataSource.query()`: see {@link asRawQuery}. The text is compared, because the
+ * application's wrapper of `dataSource.query()` may send other statements on a runner of its own.
  */
 function isRawQuery(query: string): boolean {
   return nodesOf(currentFrame()).some((node) => 'rawQuery' in node && node.rawQuery === query);

@@ -1,9 +1,9 @@
 /**
- * Runs the application's start hooks for a savepoint of the library, so that the savepoint gets its own tenant.
+ * Runs the application's hooks for the start of a transaction again when the library begins a savepoint in place of a transaction.
  *
- * An application may set its tenant in a hook that TypeORM would not run for such a savepoint. For an inner transaction, that is a wrapper
- * of `startTransaction()`. For a nested call, it is also a subscriber. The inner code would then run with the outer call's tenant. So once
- * the savepoint has begun, the hook runs on a new runner, the **stand-in**.
+ * A multi-tenant application may send `SET app.tenant_id` in a hook that TypeORM would not run for such a savepoint. For an inner
+ * transaction, that is a wrapper of `startTransaction()`. For a nested locked call, it is also a subscriber. The inner code would then run
+ * with the outer call's tenant id. So once the savepoint has begun, the hook runs on a throwaway query runner, the **stand-in**.
  *
  * The stand-in begins no transaction, and takes no connection. Its statements that change a setting or return rows go into the savepoint.
  * Its other statements, such as the creation of a temporary table, are skipped, because they have run at the start of the call.
@@ -14,13 +14,18 @@ import { returnsRows, type SqlFamily } from '../../../sql/sql-text-analysis.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { isConnected, runnerBehind, textOfQuery, type Runner } from '../internals/private-members.js';
 
-/** The stand-ins whose hooks are running, each with the function that replaces TypeORM's `query` for it. */
+/**
+ * The throwaway query runners on which the application's hooks, such as `afterTransactionStart`, are running again for a savepoint. Such a
+ * runner has no connection. The patched `query` calls the function in this map instead, which sends a statement in the savepoint or skips
+ * it.
+ */
 export const standIns = new WeakMap<Runner, Runner['query']>();
 
 /**
- * Runs hooks on a new stand-in.
+ * Runs the application's hooks for the start of a transaction on a throwaway query runner, which begins no transaction and takes no
+ * connection. Statements of the hooks that change a setting or return rows are sent through `runner`, and all others are skipped.
  *
- * @param runner - a joined runner, which sends the stand-in's statements in the savepoint
+ * @param runner - a runner on the lock's connection, which sends those statements in the current savepoint
  */
 export async function onStandIn(
   { source, family }: { readonly source: DataSourceRecord; readonly family: SqlFamily },
@@ -28,8 +33,9 @@ export async function onStandIn(
   hooks: (standIn: Runner) => Promise<void>,
 ): Promise<void> {
   const standIn = source.sampleRunner();
-  // Two kinds of runner can't be a stand-in. In a test, all code may get the same, connected runner. And the patches don't recognise a
-  // facade of a runner, so its `startTransaction()` would begin a real transaction.
+  // The hooks need a throwaway runner, and are skipped if the application's `createQueryRunner()` doesn't return one. In a test, all code
+  // may get the same, connected runner. And if the runner is a facade around TypeORM's own, the patches don't recognise it, so its
+  // `startTransaction()` would begin a real transaction.
   if (standIn === undefined || isConnected(standIn) || runnerBehind(standIn) !== standIn) return;
   standIns.set(standIn, (query, ...more) => {
     const sql = textOfQuery(query);
@@ -53,11 +59,11 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
 ]);
 
 /**
- * Calls the start hooks of the subscribers that may have set the tenant. A subscriber that also has an end hook is skipped, because it may
- * count transactions or collect events, and the stand-in never ends a transaction. Such a subscriber runs only if no other one can have set
- * the tenant.
+ * Calls the subscribers' `beforeTransactionStart` and `afterTransactionStart` again for a nested locked call, because a multi-tenant
+ * application may set its tenant id there. A subscriber that also has a commit or rollback hook is skipped. It may count transactions or
+ * collect events, and no commit or rollback follows this start. Such a subscriber runs only if no other one can have set the tenant id.
  *
- * @param hasSetTenant - whether a hook has set a tenant in this transaction
+ * @param hasSetTenant - whether a hook has set a tenant id in this transaction
  */
 export async function replayStartSubscribers(
   { dataSource }: DataSourceRecord,

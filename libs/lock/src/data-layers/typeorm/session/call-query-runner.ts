@@ -16,7 +16,7 @@ import {
 } from '../internals/private-members.js';
 import type { PooledConnection } from '../pool/pooled-connection.js';
 
-/** The statement that TypeORM sends in each of these methods. */
+/** The statement that TypeORM sends in each of these methods of a `QueryRunner`. */
 const STATEMENTS = {
   startTransaction: 'START TRANSACTION',
   commitTransaction: 'COMMIT',
@@ -34,11 +34,14 @@ interface Replacement {
  * as `dataSource.transaction()` would, so that all of the application's wrappers run. Only START TRANSACTION, COMMIT and ROLLBACK are
  * replaced, because the lock sends its own versions of those.
  *
- * The method and the subscribers never get this runner, because they could end the transaction with it. They get joined runners.
+ * The method and the subscribers never get this runner, because they could end the transaction with it. They get other runners, which share
+ * its connection and can only begin and end savepoints.
  */
 export class CallRunner {
   readonly runner: Runner;
-  /** The runner's `query` with the application's wrappers, and without the gate. */
+  /**
+   * The runner's `query` as it was before this class replaced it. It runs the application's wrappers, but skips the transaction's queue.
+   */
   private readonly send: (sql: string, ...more: unknown[]) => Promise<unknown>;
   /** TypeORM's own runner. It differs from {@link runner} if that is a proxy or facade, whose methods can't be replaced. */
   private readonly inner: Runner;
@@ -51,8 +54,8 @@ export class CallRunner {
    */
   private refusal: Error | undefined;
   /**
-   * One entry for each method that {@link drive} is running. There can be two, because a lost lock is rolled back even while the hooks of
-   * its start or commit still run.
+   * One entry for each of `startTransaction()`, `commitTransaction()` and `rollbackTransaction()` that {@link drive} is running. There can
+   * be two, because a lost lock is rolled back even while the hooks of its start or commit still run.
    */
   private replacements: readonly Replacement[] = [];
 
@@ -99,8 +102,8 @@ export class CallRunner {
   }
 
   /**
-   * Turns the runner into an ordinary runner again after the end of the transaction. Does nothing while a running method may still send its
-   * statement.
+   * Turns the runner into an ordinary runner again after the end of the transaction. Does nothing while a running `startTransaction()`,
+   * `commitTransaction()` or `rollbackTransaction()` may still send its statement.
    *
    * @param finished - how many of the running methods have already sent their statement
    */
@@ -114,7 +117,8 @@ export class CallRunner {
   private routeEvents(): void {
     const { broadcaster } = this.link.runner;
     const broadcast = (event: SubscriberEvent, ...more: []): Promise<void> => {
-      // The runner is restored before the end hooks, because they may run a transaction of their own on it.
+      // The runner gets its own `query` back before `afterTransactionCommit` or `afterTransactionRollback`, because those hooks may run a
+      // transaction of their own on it.
       if (isEndEvent(event)) this.restore(1);
       return event.includes('Transaction') ? this.broadcast(event) : broadcaster.broadcast(event, ...more);
     };
@@ -156,8 +160,9 @@ export class CallRunner {
   }
 
   /**
-   * Replaces TypeORM's statement only when it reaches the driver, so that it first passes the application's query hooks. Such a hook may
-   * react to the statement, or add to its text.
+   * Replaces TypeORM's START TRANSACTION, COMMIT or ROLLBACK with the lock's own version, but only when the statement reaches `pg` or
+   * `mysql2`. So the statement first passes the application's query hooks, such as `beforeQuery`. Such a hook may react to the statement,
+   * or add to its text.
    */
   private async replaceInDriver(
     { statement, run }: Replacement,
@@ -173,7 +178,8 @@ export class CallRunner {
     try {
       await send();
     } catch (error) {
-      // If the lock's replacement has failed, TypeORM has wrapped that error. This `await` throws the original one.
+      // If the lock's own version of the statement, such as its COMMIT, has failed, TypeORM has wrapped that error. This `await` throws the
+      // original one.
       await running;
       // An error during a rollback is ignored, because a hook's own statement fails in a transaction that has already failed.
       if (statement !== STATEMENTS.rollbackTransaction) throw error;

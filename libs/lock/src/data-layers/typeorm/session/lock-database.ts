@@ -50,13 +50,19 @@ export class LockDatabase {
   readonly createJoinedRunner: JoinedRunnerFactory;
   readonly checkouts: Checkouts;
   readonly spare: SpareConnection;
-  /** A second spare connection, for {@link cancelAbandoned}. A statement on {@link spare} may itself be waiting for the same table. */
+  /**
+   * A second connection outside the pool, only for {@link cancelAbandoned}. The first one, {@link spare}, may itself be waiting for the
+   * table that blocks the statement to be cancelled.
+   */
   private readonly canceller: SpareConnection;
   private isIdentified: boolean;
   private hasCheckedMembers = false;
   /** What Nest provides: {@link dataSource}, or a proxy of it. */
   private readonly provided: DataSource;
-  /** The database for the other tenants of a proxy: see {@link current}. */
+  /**
+   * In a multi-tenant application whose `DataSource` is a proxy for a different database per request: the `LockDatabase` for all databases
+   * but that of {@link dataSource}. See {@link current}.
+   */
   private tenantDatabase: LockDatabase | undefined;
   private lastPing: { readonly at: number; readonly response: Promise<unknown> } | undefined;
 
@@ -102,9 +108,10 @@ export class LockDatabase {
   }
 
   /**
-   * The database of the running code, which is usually this one. But Nest's proxy of the data source may wrap a second proxy, which stands
-   * for the current tenant. The locks of other tenants then go through the proxy, and have their own `DataSourceRecord`, so that no query
-   * of this data source joins their transactions.
+   * The `LockDatabase` for the running code, which is usually this one. But a multi-tenant application may provide its `DataSource` as a
+   * proxy that leads to the current request's database, and Nest may wrap that in a proxy of its own. While the proxy leads to another
+   * database than {@link dataSource}, locks go through the proxy. They then have their own `DataSourceRecord`, so that no query for this
+   * database is sent in their transactions.
    */
   get current(): LockDatabase {
     const { provided, dataSource } = this;
@@ -177,17 +184,18 @@ export class LockDatabase {
   }
 
   /**
-   * Like {@link run}, but uses the spare connection if the pool is full. This is for queries about a lock, because the calls that wait for
-   * that lock may be the ones that fill the pool.
+   * Like {@link run}, but opens a spare connection outside the pool if the pool is full. This is for queries about a lock, because the
+   * calls that wait for that lock may be the ones that fill the pool.
    */
   runOnSpareIfFull(statements: Statements, key?: string): Promise<readonly StatementResult[]> {
     if (!this.isPoolFull) return this.run(statements, key);
-    // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
+    // A connection outside the pool fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare.run(statements, SPARE_LIMIT_MS).catch(() => this.run(statements, key));
   }
 
   /**
-   * Runs statements about another session, such as a cancellation. This waits briefly for the pool, and then uses the spare connection.
+   * Runs statements about another session, such as a cancellation. This waits briefly for the pool, and then opens a spare connection
+   * outside the pool.
    *
    * @param limit - milliseconds to reach the database
    * @param poolLimit - how many of those milliseconds to wait for the pool
@@ -202,20 +210,21 @@ export class LockDatabase {
       .forLibraryStatements(new WaitLimit(0, poolLimit))
       .catch(() => undefined);
     if (pooled !== undefined) return this.runOn(pooled, statements, undefined, wait);
-    // The spare connection fails if the server allows no further connection. The statements then wait for the pool after all.
+    // A connection outside the pool fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare
       .run(statements, wait.leftToReachDatabase)
       .catch(() => this.run(statements, undefined, wait));
   }
 
   /**
-   * Cancels the statement that a session is still waiting in after its connection was closed. During a backup, such sessions wait for a
-   * locked table, and would use up the server's connections.
+   * Cancels the statement that a database session is still waiting in after its connection was closed. During a backup, such sessions wait
+   * for a locked table, and would use up the server's connections.
    */
   cancelAbandoned(tag: string): void {
     const cancel = this.dialect.adminStatements.cancelAbandoned?.(tag);
     if (cancel === undefined) return;
-    // The pool is only the fallback here, because a login at a silent server would keep one of the pool's connections blocked.
+    // The cancellation uses a connection outside the pool, and the pool only if the server allows no further connection. If the server
+    // doesn't respond, an attempt to log in would keep one of the pool's connections blocked.
     this.canceller
       .run(cancel, SPARE_LIMIT_MS)
       .catch((error: unknown) => (isServerFull(error) ? this.run(cancel) : undefined))
@@ -272,7 +281,7 @@ export class LockDatabase {
     if (this.lastPing === undefined || at - this.lastPing.at > limit) {
       const response = this.runOnPoolOrSpare('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch(
         (error: unknown) => {
-          // The pool's connection may have been stale, so the spare connection gets the remaining time.
+          // The pool's connection may have been dead, so the ping is repeated in the remaining time, on a new connection outside the pool.
           const left = at + limit - performance.now();
           if (left <= 0) throw error;
           return this.spare.run('SELECT 1', left);
@@ -333,8 +342,8 @@ export class LockDatabase {
   }
 
   /**
-   * Ends the purge, and waits until the lock uses no connection. That wait is needed because the data source is destroyed next, and the
-   * pool of `mysql2` fails if a connection ends while the pool is closing.
+   * Stops the periodic deletion of old rows from the lock table, and waits until the lock uses no connection. That wait is needed because
+   * the data source is destroyed next, and the pool of `mysql2` fails if a connection ends while the pool is closing.
    */
   async close(): Promise<void> {
     const wait = new WaitLimit(CLOSE_LIMIT_MS);
@@ -349,7 +358,10 @@ export class LockDatabase {
  */
 const CLOSE_LIMIT_MS = 11_000;
 
-/** The timeout for statements on the spare connection. A query about a lock then waits for the pool instead. */
+/**
+ * The timeout for statements on the spare connection outside the pool. After this time, a query such as that of `inspect()` waits for the
+ * pool instead.
+ */
 const SPARE_LIMIT_MS = 2_500;
 
 /** How long `ping` and `hasHolder` wait for the pool. Short, because a call with `waitTime: 0` is waiting for their result. */

@@ -32,7 +32,10 @@ import { StaleSaveChecks } from '../stale-saves/stale-save-check.js';
 import type { Level } from '../../../transactions/state/transaction-level.js';
 import type { LaterKeyTurns } from '../pool/multi-key-queueing.js';
 
-/** The link of a transaction that a locked call has begun. Its {@link LockSession} watches the server. */
+/**
+ * Sends the SQL of a transaction that a locked call has begun, and commits or rolls it back. Its {@link LockSession} keeps the transaction
+ * alive, and notices its loss.
+ */
 export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly begunBy = 'lock';
   /** Set if the server has not responded to the COMMIT or ROLLBACK. */
@@ -46,7 +49,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    * another.
    */
   onEnding: (() => void) | undefined;
-  /** Set if the call has further keys, which it will lock in this transaction. */
+  /**
+   * Set if the call has further keys, which it will lock in this transaction. It has the call's places in the in-process queues of those
+   * keys.
+   */
   laterKeyTurns: LaterKeyTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/test-wrapping-transaction.ts`. */
   inTest: CallInTest | undefined;
@@ -63,13 +69,16 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   /** Whether the commit has failed, but may still have stored something. Neither the commit hooks nor the rollback hooks run then. */
   private isInDoubt = false;
   /**
-   * Whether the connection must be ended instead of reused. That is so if an end hook has thrown, and may not have reset the tenant, or if
-   * a failed method has left a change in the session.
+   * Whether the connection must be ended instead of reused. That is so if a hook such as `afterTransactionCommit` has thrown, and may not
+   * have reset a session setting such as a tenant id. It is also so if a failed method has left such a setting behind.
    */
   private isUnclean = false;
   private readonly afterEnd = new Latch<void>();
   private rollingBack: Promise<void> | undefined;
-  /** On MySQL and MariaDB, created when the method begins its first transaction. */
+  /**
+   * On MySQL and MariaDB, rejects a `save()` that would undo another session's change. Created when the locked method begins its first
+   * transaction.
+   */
   private staleSaves: StaleSaveChecks | undefined;
 
   /**
@@ -110,8 +119,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   connect(): Promise<unknown> {
     const { driverConnection } = this.session.openConnection;
-    // Inside a test's transaction, the call uses the test's connection, unless `query` is wrapped. A wrapped query goes through the host
-    // runner, and its savepoints must be on the same connection.
+    // If a test wraps everything in one transaction, the call uses the test's connection. The exception is an application that has wrapped
+    // the runner's `query`. Its queries go through the call's own runner, and the savepoints must be on the same connection as they are.
     return (this.isQueryWrapped ? undefined : this.inTest?.connect()) ?? Promise.resolve(driverConnection);
   }
 
@@ -123,7 +132,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     );
   }
 
-  /** Starts the check for stale saves. Inside a test's own transaction that is not needed, because the test keeps its isolation level. */
+  /**
+   * Called when the locked method begins a transaction. On MySQL and MariaDB, this starts the check for a `save()` that would undo another
+   * session's change. Inside a test's own transaction that is not needed, because the test keeps its isolation level.
+   */
   protected override noteScope(scope: Level, isolation: unknown): void {
     if (this.family !== 'mysql' || this.inTest !== undefined || !this.transaction.isOpen) return;
     this.staleSaves ??= new StaleSaveChecks(this);
@@ -134,11 +146,14 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     this.staleSaves?.noteNestedLock();
   }
 
-  /** Runs work whose queries join this transaction. The application's start hooks run before the first work. */
+  /**
+   * Runs work so that all its queries, even those of injected repositories, go into this transaction. Before the first work, this runs the
+   * application's hooks, such as `afterTransactionStart`.
+   */
   run<T>(work: () => Promise<T>): Promise<T> {
     const { transaction } = this;
-    // Two cases skip the start hooks. If a start hook makes a nested call with this key, that call would wait for its own hook. And a lost
-    // transaction runs no start hooks.
+    // Two cases don't wait for hooks such as `afterTransactionStart`. Code that is already inside the transaction may be a nested call that
+    // such a hook has made, and would wait for its own hook. And a transaction that is already lost runs no such hooks.
     if (transaction.frame !== undefined || !transaction.isOpen) return transaction.enter(work, true);
     return transaction.enter(() => (this.starting ??= this.start()).then(work), true);
   }
@@ -147,13 +162,15 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    * Runs TypeORM's `startTransaction()` for the sake of its hooks. Nothing is sent in place of TypeORM's statement, because the message
    * that took the lock has already begun the transaction.
    *
-   * So the start hooks run only after the lock is taken. They may set a tenant, so `typeormLock()` locks an entity's row only after them.
-   * That costs one more round trip if a subscriber has a hook such as `afterTransactionStart` or `beforeQuery`.
+   * So the hooks run only after the lock is taken. In a multi-tenant application, they may choose the schema or the visible rows, so
+   * `typeormLock()` locks an entity's row only after them. That costs one more round trip if a subscriber has a hook such as
+   * `afterTransactionStart` or `beforeQuery`.
    */
   private async start(): Promise<void> {
     const { host, runner } = this;
     let shown: object | undefined;
-    // Subscribers see the main runner, so this copies to it what the application's wrappers have put on the host runner.
+    // The application's wrappers put their values on `host`, the real runner that has the connection. Subscribers get `runner` instead, so
+    // this copies the values there.
     const show = (): Promise<void> => {
       if (host.data !== shown) runner.data = shown = host.data;
       for (const name of this.hasSubscribers ? Reflect.ownKeys(host) : [])
@@ -228,11 +245,11 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   private async sendCommit(): Promise<void> {
     const { transaction, session } = this;
     const { ending } = transaction;
-    // This waits a second time, because the `beforeTransactionCommit` hooks may have begun more work.
+    // The call's un-awaited work is awaited here a second time, because the `beforeTransactionCommit` hooks may have begun more.
     const settling = transaction.settle(session.ttl);
     if (settling !== undefined) await settling;
-    // A subscriber has replaced `commitTransaction` on the main runner. That replacement would never run, because the call commits through
-    // the host runner.
+    // The call fails if a subscriber has replaced `commitTransaction` on its `event.queryRunner`. That replacement would never run, because
+    // the call commits through another runner, the one that has taken the connection.
     if (Object.hasOwn(this.runner, 'commitTransaction'))
       transaction.fail(transaction.usageError(COMMIT_REPLACED));
     await ending.prepare();
@@ -300,11 +317,12 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const connection = session.detach();
     if (connection === undefined) return;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
-    // If the connection has ended, its session in the server is ended, too. That starts before the key is passed on, because the next call
-    // could take the pool's last connection. The next call doesn't wait for it.
+    // If the connection has ended, its session in the server is ended too, over a second connection. That starts before the next call for
+    // this key may go on, because that call could take the pool's last connection. The next call doesn't wait for the result.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
-    // A start or commit hook is still running, so TypeORM's statement is still to come. The connection can't be reused, because the
-    // replacement for that statement would catch a statement of the connection's next user.
+    // A hook of `startTransaction()` or `commitTransaction()` is still running, so TypeORM's START TRANSACTION or COMMIT is still to come.
+    // The library is waiting to intercept that statement, and could catch one of the connection's next user instead. So the connection is
+    // ended.
     if (this.callRunner.isStartingOrCommitting)
       connection.destroy('a hook was still running at the rollback');
     this.keepForHooks(connection);
@@ -313,13 +331,13 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   }
 
   /**
-   * Called when the transaction is over. Keeps the connection for the end hooks, and lets other calls go on. Those calls must not wait for
-   * the hooks, because a hook may be slow, or may await one of those calls.
+   * Called when the transaction is over. Keeps the connection for hooks such as `afterTransactionCommit`, and lets other calls go on. Those
+   * calls must not wait for the hooks, because a hook may be slow, or may await one of those calls.
    */
   private keepForHooks(connection: PooledConnection): void {
     this.passKey();
-    // The permit is returned after one pass of the event loop. Without slow hooks, the connection is released before that, so the next call
-    // finds it in the pool.
+    // The call's permit, which is its right to one of the `maxConnections`, goes to the next call after one pass of the event loop. Without
+    // slow hooks, the connection is released before that, so the next call finds it in the pool.
     const permit = connection.call?.permit;
     const passing = permit && setImmediate(() => permit.leave());
     this.ended = new EndedConnection(connection, this.call, this.source, () => {
@@ -344,7 +362,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     return this.database.dataSource.subscribers.length > 0;
   }
 
-  /** Broadcasts an event of the call's own transaction. While the transaction is open, all queries of the subscribers join it. */
+  /**
+   * Broadcasts an event of the call's own transaction to TypeORM's subscribers. While the transaction is open, all queries of the
+   * subscribers run inside it.
+   */
   private broadcast(event: SubscriberEvent): Promise<void> {
     const { transaction, ended } = this;
     if (event === 'BeforeTransactionStart' && ended === undefined) this.inherited.noteBeforeHooks(this.host);

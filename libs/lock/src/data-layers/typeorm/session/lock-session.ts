@@ -1,6 +1,6 @@
 /**
- * Keeps a TypeORM transaction with locks or fences alive, and notices its loss. Read `send` first, which watches each statement. Then read
- * `scheduleRenewal`, `keepAlive` and `lose`. In an application's transaction, `of` starts the session, and `leave` ends it.
+ * Keeps a TypeORM transaction with locks or fencing tokens alive, and notices its loss. Read `send` first, which watches each statement.
+ * Then read `scheduleRenewal`, `keepAlive` and `lose`. In an application's transaction, `of` starts the session, and `leave` ends it.
  */
 import type { Readable } from 'node:stream';
 import { QueryFailedError } from 'typeorm';
@@ -25,7 +25,10 @@ import { ResponseTimeout, type WaitLimit, within } from '../internals/call-wait-
 
 type LossListener = (reason: string, remedy?: string) => void;
 
-/** Where a lock was taken. `takenIn` is the level that had the connection, so its rollback frees the lock. `level` is that of the call. */
+/**
+ * The savepoints that matter for a lock. `takenIn` was the newest savepoint on the connection when the lock's statement ran, so its
+ * rollback frees the lock. `level` is the savepoint in which the locked call runs. Without a savepoint, each is the transaction itself.
+ */
 export interface LockPlace {
   readonly takenIn: Level;
   readonly level: Level;
@@ -60,7 +63,8 @@ export class LockSession implements ConnectionGuard {
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;
   /**
-   * Milliseconds between renewals. `extend()` doesn't change the interval, because an extension only helps while this process can't renew.
+   * Milliseconds between the statements that keep the transaction from timing out. `extend()` doesn't change the interval, because a longer
+   * `ttl` only helps while this process can't send those statements.
    */
   private readonly renewalInterval: number;
   private renewal: NodeJS.Timeout | undefined;
@@ -83,7 +87,10 @@ export class LockSession implements ConnectionGuard {
     this.isLimitNested = link.depth > 1;
   }
 
-  /** Returns the session of an open transaction that a call joins. In an application's transaction, the first call starts the session. */
+  /**
+   * Returns the `LockSession` of a transaction that is already open around a locked call. If the application has begun that transaction,
+   * the first such call creates the session, which sets the server's idle timeout to the `ttl`.
+   */
   static async of(
     link: RunnerLink,
     database: LockDatabase,
@@ -138,7 +145,8 @@ export class LockSession implements ConnectionGuard {
 
   /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
   onLost(listener: LossListener, place?: LockPlace): () => void {
-    // The application's earlier raw savepoints are forgotten, because a failed query inside one of them would free this new lock.
+    // The application may have begun savepoints with its own `SAVEPOINT` statements before this lock. The library stops treating those as a
+    // way to recover from a failed query, because on PostgreSQL a failure inside one of them frees this new lock.
     this.link.rawSavepoints = undefined;
     if (this.lossReason !== undefined) listener(this.lossReason);
     else this.lossListeners.set(listener, place);
@@ -166,7 +174,8 @@ export class LockSession implements ConnectionGuard {
     const results = this.transaction.sendQueued(async () => {
       wait.throwIfAborted();
       const { ending } = this.transaction;
-      // A query has failed in a raw savepoint, so PostgreSQL would reject these statements. That error would look like an outage.
+      // A query has failed inside a savepoint that the application began with its own SQL, and has not rolled back yet. PostgreSQL would
+      // reject the lock's statements, with an error that looks like an outage. So the transaction is reported as lost instead.
       if (this.link.rawSavepoints?.awaitsRollback === true) throw ending.lose(ending.lossOfLevel);
       isSent = true;
       try {
@@ -190,16 +199,18 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // An aborted wait is cancelled, because the connection can't be ended: it has the transaction around this call. Nothing is cancelled
-      // before the statements are sent, because the session may then be waiting for the lock of a parallel call.
-      // The cancellation uses a second connection. If a proxy sends that to another server, MySQL keeps waiting for the `waitTime`, and up
-      // to 2 seconds more.
+      // If the call was aborted, its waiting statement is cancelled. The connection can't simply be closed, because it has the transaction
+      // around this call. Nothing is cancelled before the statements are sent, because the session may then be waiting for the lock of a
+      // parallel call. The cancellation uses a second connection. If a proxy sends that to another server, MySQL keeps waiting for the
+      // `waitTime`, and up to 2 seconds more.
       if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
   }
 
-  /** Makes the server keep a silent holder for at least this many milliseconds from now. */
+  /**
+   * Makes the server keep the transaction and its locks for at least this many milliseconds from now, even if this process sends nothing.
+   */
   async extend(duration: number): Promise<void> {
     if (!this.transaction.isOpen) throw this.transaction.refusal();
     const { isBusy } = this.transaction;
@@ -220,7 +231,7 @@ export class LockSession implements ConnectionGuard {
   /**
    * Sends a query, and learns from its response or error whether the server still holds the transaction.
    *
-   * @param isInOwnSavepoint - whether the query has a savepoint of its own, so that its failure frees no lock of its level
+   * @param isInOwnSavepoint - whether the query has a savepoint of its own, so that its failure frees no lock that was taken before it
    */
   async send<T>(query: () => Promise<T>, isInOwnSavepoint = false): Promise<T> {
     const sentAt = performance.now();
@@ -290,14 +301,14 @@ export class LockSession implements ConnectionGuard {
       if (connection.endReason !== undefined) await this.endWork();
       else if (restore !== undefined) await connection.run(restore, ROLLBACK_LIMIT_MS);
     } catch (error) {
-      // To the application, this step is a part of its COMMIT, so the error looks like a failed COMMIT.
+      // This cleanup runs when the application commits, so its error is reported as a failed COMMIT.
       throw new QueryFailedError('COMMIT', undefined, error as Error);
     } finally {
       void connection.returnToPool();
     }
   }
 
-  /** Stops watching, and returns the connection the first time. */
+  /** Stops renewing the transaction and watching its connection. Returns the connection, or undefined if this was called before. */
   detach(): PooledConnection | undefined {
     const { connection } = this;
     clearTimeout(this.renewal);
@@ -336,8 +347,9 @@ export class LockSession implements ConnectionGuard {
   get adviceOnTtl(): string | undefined {
     if (this.leftOfTtl > 0) return undefined;
     const { refusal } = this.database.spare;
-    // Only a recent failure of the spare connection explains the loss. `renewOrConfirm` keeps trying, so an older failure shows that the
-    // process itself stood still for long enough to cause the loss.
+    // During a long query, `renewOrConfirm` needs a second connection to confirm that the query still runs. A failure to open that
+    // connection explains the loss only if it is recent. `renewOrConfirm` keeps trying, so an older failure shows that the process itself
+    // stood still for long enough to cause the loss.
     if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
       const remedy = isServerFull(refusal.error)
         ? '. Allow each process one connection more than its pool size'
@@ -453,8 +465,8 @@ export class LockSession implements ConnectionGuard {
     const connection = this.openConnection;
     const ttl = Math.max(this.ttl, duration);
     const { dialect } = this.database;
-    // `limitSilence` is used only where it is needed. On PostgreSQL it calls `set_config` directly, after which RDS Proxy no longer shares
-    // the connection with other clients.
+    // `limitSilence` sets the server's idle timeout anew, so it is sent only if the timeout changes, or a rollback may have undone it. On
+    // PostgreSQL it calls `set_config` directly, after which RDS Proxy no longer shares the connection with other clients.
     const renewal = duration > 0 || this.isLimitNested ? dialect.limitSilence(ttl) : dialect.renew(ttl);
     await this.send(() => connection.run(renewal, Infinity));
     this.ttl = ttl;

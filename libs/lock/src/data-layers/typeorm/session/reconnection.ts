@@ -22,15 +22,16 @@ const loginTimes = new WeakMap<object, number>();
  * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call fails
  *   after `connectTimeout` without another try, and the connection leaves the pool.
  * - A call inside an open transaction gets no further try, because that transaction is lost.
- * - With `quorumLock()` or `memoryLock()`, a call writes no fence, so it doesn't notice a read-only former primary. Its method fails at the
- *   first write, and the connection stays in the pool.
+ * - With `quorumLock()` or `memoryLock()`, a call writes no fencing token, so it doesn't notice a read-only former primary. Its method
+ *   fails at the first write, and the connection stays in the pool.
  */
 export class Reconnection {
   /** When the call found the first stale connection. */
   private since = Infinity;
   private dropped = 0;
   /**
-   * The tag of a broken connection. The server may have granted the lock to that connection's session, and not know yet that it is broken.
+   * The label by which a broken connection's session can be found in the server. The server may have granted the lock to that connection's
+   * session, and not know yet that it is broken.
    */
   private orphan: string | undefined;
 

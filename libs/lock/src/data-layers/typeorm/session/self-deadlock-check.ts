@@ -1,22 +1,28 @@
 /**
- * Detects a call that would wait for a lock or fence of its own caller. A second `dataSource.transaction()` inside the first gets another
- * connection. If both transactions request the same lock, the database lets one wait for the other, and sees no deadlock. So this file
- * records which of the application's transactions has **claimed** (requested) which lock or fence.
+ * Detects a call that would wait for its own caller, either for a lock, or for the **fence** of a key, which is the row with its fencing
+ * token. A second `dataSource.transaction()` inside the first gets another connection. If both transactions request the same lock, the
+ * database lets one wait for the other, and sees no deadlock. So this file records which of the application's transactions has **claimed**
+ * (requested) which lock or fence.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
 import type { LockDatabase } from './lock-database.js';
 
-/** For each transaction, the names of the locks and fences that calls have requested in it. */
+/** For each transaction, the keys for which calls have requested a lock or the write of a fencing token in it. */
 const ownClaims = new WeakMap<Transaction, Set<string>>();
 
-/** For each transaction, the names that transactions inside it have claimed on other connections, each with the claiming transaction. */
+/**
+ * For each transaction, the keys that transactions inside it have requested on other connections, each with the inner transaction that has
+ * requested it.
+ */
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
 /**
- * Records that a call requests a lock or fence in the transaction `own`. Only transactions that the application began are recorded.
+ * Records that a call is about to lock a key, or to write its fencing token, in the transaction `own`. Only transactions that the
+ * application began are recorded.
  *
- * @throws {LockConfigurationError} a transaction around this one has the same lock or fence, on another connection.
+ * @throws {LockConfigurationError} a transaction around this one has done so for the same key on another connection, so the call would wait
+ *   for its own caller.
  */
 export function claim(name: string, own: Transaction, { record, strategy }: LockDatabase): void {
   if (own.begunBy !== 'application') return;
@@ -35,7 +41,10 @@ export function claim(name: string, own: Transaction, { record, strategy }: Lock
     claimsInside.getOrInsertComputed(outer, () => new Map<string, Transaction>()).set(name, own);
 }
 
-/** Finds an unfinished transaction that was begun inside `outer`, on another connection, and has claimed one of the names. */
+/**
+ * Finds an unfinished transaction that was begun inside `outer`, on another connection, and has requested a lock or written a fencing token
+ * for one of these keys.
+ */
 export function claimantOf(names: readonly string[], outer: Transaction): Transaction | undefined {
   const claims = claimsInside.get(outer);
   return names

@@ -8,7 +8,7 @@ import type { Column, EntityMetadata, Mapping, SelectBuilder } from '../internal
 
 /** The values of one entity, before any `@AfterLoad()` has changed them. */
 export class LoadedValues {
-  /** In the order of the columns. */
+  /** The entity's values as they were loaded, in the order of `metadata.columns`. */
   private readonly values: readonly unknown[];
   /**
    * The table at the time of the load. Some applications change `metadata.tablePath` between queries, to use one entity for several tables.

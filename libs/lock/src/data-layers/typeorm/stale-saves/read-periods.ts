@@ -18,7 +18,10 @@ import { listenToStatements } from '../drivers/mysql2-statement-listener.js';
 /** A period in which the connection has sent only plain reads. The set has the names in each of those reads: see {@link namesIn}. */
 export type ReadPeriod = ReadonlySet<string>;
 
-/** The periods of one transaction. */
+/**
+ * Splits the statements of one transaction into periods in which it has only read. If a row changes within such a period, another session
+ * has changed it.
+ */
 export class ReadPeriods {
   private reads = new Set<string>();
 
@@ -31,7 +34,10 @@ export class ReadPeriods {
     return periods;
   }
 
-  /** The running period. This is the same object until the period ends, so periods can be compared with `===`. */
+  /**
+   * The reads since the transaction's last statement that may have written. This is the same object until the next such statement, so `===`
+   * shows whether one has come in between.
+   */
   get current(): ReadPeriod {
     return this.reads;
   }
@@ -47,8 +53,8 @@ export class ReadPeriods {
 }
 
 /**
- * Whether a statement is one SELECT that locks nothing. A locking read ends the period, because the method may copy the row's newest values
- * from it into its entity.
+ * Whether a statement is one SELECT that locks nothing. A locking read is treated like a write, because the method may copy the row's
+ * newest values from it into its entity, and then save them on purpose.
  */
 function isPlainRead(sql: string): boolean {
   const isSingle = !sql.includes(';') || statementsOf(sql, 'mysql').length === 1;
@@ -67,7 +73,7 @@ function changesNothing(sql: string): boolean {
 const RENEWAL = /^SET (?:@distributed_lock_idle = [^;]*, )?SESSION \w+_timeout = \d+$/;
 
 /**
- * Whether a read in the period may have written through a stored function, perhaps one inside a view. This queries the database, because
+ * Whether one of these SELECTs may have written through a stored function, perhaps one inside a view. This queries the database, because
  * the SQL doesn't show which names are functions or views.
  */
 export async function mayHaveWritten(

@@ -23,7 +23,7 @@ import type { Column, EntityMetadata, Runner, SelectBuilder } from '../internals
 import { LoadedValues, readsWholeRows } from './loaded-values.js';
 import { mayHaveWritten, ReadPeriods, type ReadPeriod } from './read-periods.js';
 
-/** What the check needs of a locked call's link. */
+/** What the check needs of a `LockLink`, which sends the SQL of a locked call's transaction. */
 interface CheckedLink {
   readonly transaction: Transaction;
   readonly source: DataSourceRecord;
@@ -42,10 +42,15 @@ export type UpdateEvent = [
   written?: readonly Column[],
 ];
 
-/** The check of each lowered transaction, by that transaction's savepoint. */
+/**
+ * The `save()` check for each transaction that a locked method has begun. Such a transaction is only a savepoint, which is the key here.
+ */
 const checks = new WeakMap<Level, StaleSaveCheck>();
 
-/** Returns the check of the lowered transaction in which a runner's queries run. Undefined outside such a transaction. */
+/**
+ * If a runner's queries run in a transaction that a locked method has begun, on MySQL or MariaDB, returns the check for that transaction's
+ * `save()` calls. Otherwise returns undefined.
+ */
 export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   if (!isJoined(runner) || runner.joinedTransaction.openSavepoints === 0) return undefined;
   const level = levelOf(handleRegistry.get(runner) ?? { transaction: runner.joinedTransaction });
@@ -53,7 +58,10 @@ export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   return scope && checks.get(scope);
 }
 
-/** Creates a {@link StaleSaveCheck} for each lowered transaction in one locked call. */
+/**
+ * Creates a {@link StaleSaveCheck} for each transaction that one locked method begins, if it would have had REPEATABLE READ without the
+ * lock. Inside the lock it has READ COMMITTED, where `save()` can undo another session's change.
+ */
 export class StaleSaveChecks {
   private periods: ReadPeriods | undefined;
 
@@ -75,18 +83,24 @@ export class StaleSaveChecks {
   }
 
   /**
-   * Ends the current read period when the method takes a nested lock. Under that lock, the method may read the row again, and then set the
-   * old value on purpose.
+   * Called when the locked method takes a nested lock. Entities that were loaded before are no longer checked. Under that lock, the method
+   * may read the row again, and then set the old value on purpose.
    */
   noteNestedLock(): void {
     this.periods?.endCurrent();
   }
 }
 
-/** The check of one lowered transaction. */
+/**
+ * Rejects a `save()` that would undo another session's change, in one transaction that a locked method has begun. The lock has made that
+ * transaction a savepoint under READ COMMITTED, instead of REPEATABLE READ.
+ */
 export class StaleSaveCheck {
   private readonly loads = new WeakMap<object, LoadedValues>();
-  /** The read period in which each entity's query began. Only entities that were loaded with all their columns are here. */
+  /**
+   * For each entity, the stretch of read-only statements (`ReadPeriod`) in which its query began. If that stretch lasts until the `save()`,
+   * this transaction can't have changed the row. Only entities that were loaded with all their columns are here.
+   */
   private readonly loadedIn = new WeakMap<object, ReadPeriod>();
 
   constructor(
@@ -94,7 +108,10 @@ export class StaleSaveCheck {
     private readonly periods: ReadPeriods,
   ) {}
 
-  /** Runs a query that loads entities, and records their read period. TypeORM's load event calls {@link noteLoad} in the meantime. */
+  /**
+   * Runs a query that loads entities, and records when it began, so that a later `save()` can tell whether this transaction has written
+   * since. TypeORM's load event calls {@link noteLoad} in the meantime.
+   */
   async watchQuery<Answer extends { readonly entities: readonly object[] }>(
     builder: SelectBuilder,
     run: () => Promise<Answer>,
@@ -111,11 +128,14 @@ export class StaleSaveCheck {
     for (const entity of entities) this.loads.set(entity, new LoadedValues(metadata, entity));
   }
 
-  /** Called before TypeORM writes an update. If the update looks stale, it waits for {@link rejectIfStale}. Any other goes on at once. */
+  /**
+   * Called before TypeORM writes an update. If the update seems to overwrite a newer value with the loaded one, TypeORM must first await
+   * {@link rejectIfStale}. Any other update goes on at once.
+   */
   checkUpdate(event: UpdateEvent): void {
     const [{ promises }, , entity] = event;
-    // `save()` has just reloaded the row, in the current period. The period is read now, because a later write, such as that of an audit
-    // subscriber, can't explain the reloaded values.
+    // `save()` has just reloaded the row. The update is checked only if this transaction has written nothing between the entity's load and
+    // that reload. That is decided now, because a later write, such as that of an audit subscriber, can't explain the reloaded values.
     const period = this.periods.current;
     if (entity === undefined || this.loadedIn.get(entity) !== period) return;
     if (this.staleColumnsOf(event).length === 0) return;
@@ -133,8 +153,8 @@ export class StaleSaveCheck {
   }
 
   /**
-   * Fails the whole call if the update is certainly stale. Throwing is not enough, because a method that catches the error would then
-   * succeed without its edit.
+   * Fails the whole locked call if the update would certainly undo another session's change. Throwing is not enough, because a method that
+   * catches the error would then succeed without its edit.
    */
   private async rejectIfStale(event: UpdateEvent, period: ReadPeriod): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;

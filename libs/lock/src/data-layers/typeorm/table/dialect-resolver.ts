@@ -34,7 +34,10 @@ export function dialectOf(dataSource: DataSource, user: DatabaseUser, version?: 
 
 const pgpools = new WeakMap<DataSource, Pgpool>();
 
-/** The detector of Pgpool for a data source. `typeormLock()` and `typeormTransactions()` share it, so that only one of them probes. */
+/**
+ * Returns the object that finds out whether a data source connects through the proxy Pgpool. `typeormLock()` and `typeormTransactions()`
+ * share it, so that only one of them sends the test query.
+ */
 function pgpoolOf(dataSource: DataSource): Pgpool {
   return pgpools.getOrInsertComputed(dataSource, () => new Pgpool());
 }
