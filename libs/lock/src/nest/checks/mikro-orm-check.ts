@@ -12,7 +12,8 @@ interface ModuleOptions {
 }
 
 /**
- * Makes the ORM's data layer throw for each call that would lose changes.
+ * Installs a check that runs before each locked call with a MikroORM transaction. The check throws if the application's setup would keep
+ * the call from flushing its changes, for example because a service injects a fork of the entity manager.
  *
  * @param isUsed - whether any locked method has a transaction
  * @throws {LockConfigurationError} a locked method has a transaction, and all of its calls would throw.
@@ -35,7 +36,8 @@ export function checkMikroOrmSetup(
   const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
   const hasFork =
     (isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm));
-  // Only a call can show whether it has a request context. A seed script, for example, may create none.
+  // With a `scope`, MikroORM needs a request context, and some code creates none, such as a seed script. The startup can't know that, so
+  // `checkCall` tests it for each call.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
     if (hasFork) throw new LockConfigurationError(FIXED_FORK_MESSAGE);
@@ -48,7 +50,7 @@ export function checkMikroOrmSetup(
 /** Whether a provider is a fork of the ORM's entity manager that ignores the request context, and so stays outside a call's transaction. */
 function isFork(instance: unknown, { em }: MikroOrm): boolean {
   if (!isManager(instance) || instance.getConnection() !== em.getConnection()) return false;
-  // The provider may be a proxy of the ORM's own entity manager.
+  // The ORM's own entity manager is no fork. A provider may be a proxy of that manager, so its flag `global` is checked too.
   if (instance === em || Reflect.get(instance, 'global') === true) return false;
   // MikroORM 7 declares `useContext` as private. By default, a fork of the ORM's own entity manager ignores the context.
   return Reflect.get(instance, 'useContext') !== true;

@@ -1,6 +1,6 @@
 /**
- * At startup, patches and checks the ORMs and database clients among the providers, other than TypeORM. Call these functions after the data
- * layers have been created.
+ * At startup, patches and checks the ORMs and database clients among the providers, other than TypeORM. Call these functions after the
+ * factory in the option `transactions` of `LockModule` has run.
  */
 import type { ModulesContainer } from '@nestjs/core';
 import { transactionOf } from '../../contracts/options/lock-options.js';
@@ -14,7 +14,10 @@ import { layerSourceOf } from '../../transactions/layers/layer-observer.js';
 import type { LockModuleOptions } from '../setup/lock-module-options.js';
 import { checkMikroOrmSetup } from './mikro-orm-check.js';
 
-/** Patches the clients, so that their statements pass the guards, and a lock inside one of their transactions lasts until the commit. */
+/**
+ * Patches the database clients among the providers, such as Prisma or Knex. The library can then check each SQL statement that a locked
+ * call sends, and keep a lock that is taken inside a client's transaction until that transaction commits.
+ */
 export function watchOtherOrms(modules: ModulesContainer, { integrations }: LockModuleOptions): void {
   for (const instance of instancesOf(modules)) watchClientsOf(instance, integrations);
 }
@@ -23,13 +26,13 @@ export interface OrmCheckReport {
   /** Lines for the startup log. */
   readonly notes: readonly string[];
   /**
-   * Set if every lock must have the option `transaction`, as with MikroORM. This is the error's message, without the method's name at its
-   * start.
+   * The error message for a lock that omits the option `transaction`. It is set only with MikroORM, where such a lock can lose updates. The
+   * caller puts the method's name in front of the message.
    */
   readonly missingChoiceMessage: string | undefined;
 }
 
-/** @throws {LockConfigurationError} a locked method could lose updates, or announce rows before they are committed. */
+/** @throws {LockConfigurationError} a locked method could lose updates, or tell other code about rows that are not committed yet. */
 export function checkOtherOrms(
   modules: ModulesContainer,
   { integrations, defaults }: LockModuleOptions,

@@ -9,7 +9,7 @@ import type { LockedMethod } from '../../core/decorators/locked-method-registry.
  * With `typeormLock()`, a resource can be mapped to an entity, so that its keys lock rows. This returns warnings about keys of such a
  * resource that can never name a row. These are no errors, because the application's other methods still work.
  *
- * @throws {LockConfigurationError} as {@link checkRowHold}.
+ * @throws {LockConfigurationError} a method has `holdAtLeast` on a row that is found by a text column: see {@link checkRowHold}.
  */
 export function checkRowKeys(
   strategies: LockStrategyProvider,

@@ -37,14 +37,16 @@ export function checkTransactionChoices(
 }
 
 /**
- * Whether a lock probably protects rows. A job doesn't, as its steps have their own transactions. Neither does a lock with several holders.
+ * Whether a lock probably protects database rows, and so should say whether it wants a transaction. Two kinds of lock are exempt: a job
+ * (`whenBusy: 'skip'`), whose steps have their own transactions, and a lock that several calls may hold at once.
  */
 function guardsRows({ options }: LockedMethod): boolean {
   return Reflect.get(options, 'whenBusy') !== 'skip' && limitOf(options) === undefined;
 }
 
 function jobsOf(provided: object): readonly LockedMethod[] {
-  // A class stands for a request-scoped provider, and no scheduler runs the methods of such a provider.
+  // For a request-scoped provider, `provided` is the class and not an instance. No scheduler runs the methods of such a provider, so it has
+  // no jobs.
   if (typeof provided === 'function') return [];
   return methodsOf(classOf(provided)).flatMap(({ propertyKey }) => jobOf(provided, propertyKey)?.lock ?? []);
 }

@@ -64,7 +64,8 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
         this.log(error, errorResponse.level ?? 'warn');
         return throwError(() => messageOf(error, errorResponse));
       default:
-        // Nest logs and rethrows the error. A queue's consumer must fail, or its message would count as processed.
+        // In any other context, such as a queue's consumer, return nothing, so that Nest logs and rethrows the error. The consumer must
+        // fail, or its message would count as processed.
         return undefined;
     }
   }

@@ -34,7 +34,8 @@ export function exchangeOf(context: ExecutionContext): HttpExchange {
     case 'graphql': {
       const { req, res, reply } = context.getArgByIndex<GraphqlContext | undefined>(2) ?? {};
       const response = res ?? reply ?? req?.res;
-      // In a subscription, mercurius puts an object into `reply` that is no HTTP response.
+      // In a GraphQL subscription, the driver mercurius puts an object into `reply` that is no HTTP response. A real response is recognized
+      // by its method `once`.
       return { request: req, response: response && 'once' in nodeResponse(response) ? response : undefined };
     }
     default:
@@ -88,7 +89,7 @@ interface Closable {
 function onClose(raw: ServerResponse, callback: () => void): () => void {
   const { req }: { readonly req?: { readonly socket?: Closable } } = raw;
   const connection = req?.socket;
-  // Adapters for serverless functions have a plain object as their socket.
+  // Listen to the connection only if it is an event emitter. Adapters for serverless functions have a plain object as their socket.
   const sources: Closable[] = typeof connection?.once === 'function' ? [raw, connection] : [raw];
   if (sources.some(({ destroyed, closed }) => destroyed || closed)) {
     callback();

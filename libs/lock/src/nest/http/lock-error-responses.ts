@@ -51,9 +51,9 @@ export interface LockHttpOptions {
 export interface LockErrorResponse {
   readonly status: number;
   readonly message: string;
-  /** In seconds. */
+  /** The value of the header `Retry-After`, in seconds. */
   readonly retryAfter: number | undefined;
-  /** Undefined for errors that are not logged. */
+  /** The level at which the server logs the error. Undefined if the error is not logged. */
   readonly level: LogLevel | undefined;
 }
 
@@ -66,7 +66,10 @@ type ResponseTemplate = readonly [
 ];
 const INTERNAL: ResponseTemplate = [500, 'Internal server error', 'error'];
 
-/** The client gets fixed messages, because an error's own message would reveal keys, hosts and holders. */
+/**
+ * The HTTP status, the client's message and the log level for each error code. The messages are fixed, because an error's own message would
+ * reveal keys, hosts and holders to the client.
+ */
 const RESPONSES: Readonly<Record<LockErrorCode, ResponseTemplate>> = {
   LOCK_BUSY: ['busy', 'Another request holds the lock. Try again later.'],
   LOCK_LOST: ['lost', 'The lock was lost, and the work may be done. Check before you try again.', 'warn'],
@@ -96,8 +99,8 @@ export function errorResponseOf(error: LockError, options: LockHttpOptions): Loc
 }
 
 /**
- * A `LockLostError` can also mean that the transaction broke, and not the lock. These are the prefixes of its `reason`, with their
- * messages.
+ * A `LockLostError` can also mean that the transaction broke, and not the lock. This table maps the start of the error's `reason` to the
+ * message that the client gets in that case.
  */
 const CAUSES = [
   [BROKEN_TRANSACTION, 'The connection to the database failed'],

@@ -30,7 +30,8 @@ import {
 import { waitForClose, nodeResponse, type HttpResponse } from './http-response-utils.js';
 
 /**
- * How long an Observable may continue after its subscriber has left. This is below the default `waitTime`, so that a retry gets the lock.
+ * How long a handler's Observable may go on inside its transaction after Nest has unsubscribed, as at a timeout or a hang-up. The
+ * transaction is then rolled back. The time is below the default `waitTime`, so that the client's retry gets the lock.
  */
 const MAX_FINISH_WAIT_MS = 3_000;
 
@@ -54,13 +55,13 @@ export function runLocked(
   const unsubscribed = new AbortController();
   let ended: HandlerRun | undefined;
   const work = async (): Promise<void> => {
-    // The client may have left while the transaction began.
+    // Don't call the handler if the client has hung up while the lock's transaction was beginning.
     unsubscribed.signal.throwIfAborted();
     const run = new HandlerRun(handler, subscriber, unsubscribed.signal);
     await run.runToEnd();
     ended = run;
   };
-  // If the key function throws, the request must fail like any other failed handler.
+  // `Promise.try` turns a throw of the user's key function into a rejection, so that the request fails as it does when a handler throws.
   const released = Promise.try(lock, work, unsubscribed.signal);
   released.then(
     () => {
@@ -78,7 +79,10 @@ export function runLocked(
   return () => unsubscribed.abort();
 }
 
-/** One run of a handler inside its lock. Server-sent events and streamed bodies are passed on at once. Other results wait in `results`. */
+/**
+ * One run of a handler inside its lock. Server-sent events and streamed bodies are passed on at once. Other results are kept in `results`
+ * until the lock has been released.
+ */
 class HandlerRun {
   readonly results: unknown[] = [];
   readonly isTransactional = lockTransactionAround() !== undefined;
@@ -141,8 +145,8 @@ class HandlerRun {
     this.isUnfinished = false;
     this.unsubscribed.removeEventListener('abort', this.onUnsubscribe);
     if (!isStreamed(body) || response === undefined) return this.end();
-    // The subscriber has left, so end now. The source of a `StreamableFile` runs outside the transaction, and waiting another 3 s would
-    // only hide the handler's writes from that source.
+    // Nest has unsubscribed, so nobody will read the file: commit and release the lock now. The stream of a `StreamableFile` runs outside
+    // the transaction, so a later commit would only hide the handler's writes from that stream for longer.
     if (this.unsubscribed.aborted && body instanceof StreamableFile) return this.end();
     // Nest sends a streamed body after the handler has returned it, so keep the lock until the response is closed.
     waitForClose(response).then(() => this.end(), this.reject);
@@ -150,8 +154,8 @@ class HandlerRun {
   }
 
   /**
-   * Called when the subscriber unsubscribes. Nest 10 doesn't unsubscribe at a hang-up unless the handler has `@Sse()`, so with Nest 10 an
-   * Observable keeps its lock until it completes.
+   * Called when Nest unsubscribes from the handler's result, after a timeout or a hang-up. Nest 10 doesn't unsubscribe at a hang-up unless
+   * the handler has `@Sse()`, so with Nest 10 an Observable keeps its lock until it completes.
    */
   private readonly onUnsubscribe = (): void => {
     if (this.handler.isEventStream) return this.end();

@@ -19,8 +19,8 @@ const PASSTHROUGH = '__responsePassthrough__';
 const RESPONSE = '1:';
 
 /**
- * A method with `@TsRestHandler` only returns a function, which this interceptor of ts-rest calls. So the interceptor must run inside the
- * lock.
+ * The class name of the interceptor of the package ts-rest. A method with `@TsRestHandler` only returns a function, and that interceptor
+ * calls the function. So unlike other interceptors, it must run inside the lock.
  */
 const TS_REST = 'TsRestHandlerInterceptor';
 
@@ -109,8 +109,8 @@ function checkOrder(label: string, classes: readonly InterceptorClass[], lock: I
 }
 
 /**
- * Whether a route that may write sends its own response, with `@Res()` and no `passthrough`. A GET doesn't count, as it is likely a
- * download.
+ * Whether a route that may write sends its own response, with `@Res()` and no `passthrough`. Such a route would respond before its
+ * transaction commits. A GET doesn't count, as it is likely a download.
  */
 function sendsOwnResponse(owner: object, name: string, handler: object): boolean {
   const parameters = Object.keys((Reflect.getMetadata(PARAMETERS, owner, name) ?? {}) as object);

@@ -9,7 +9,7 @@ import type { HttpResponse } from './http-response-utils.js';
  * because a user's filter that is created with `new` can't inject the option.
  */
 interface Filters {
-  /** By the application's instance of Express or Fastify. */
+  /** The filter of each application, by the application's instance of Express or Fastify. */
   readonly byServer: WeakMap<object, DistributedLockExceptionFilter>;
   /** The filter of the application that started last. It serves requests that don't refer to their server, as in a Fastify middleware. */
   latest?: DistributedLockExceptionFilter;

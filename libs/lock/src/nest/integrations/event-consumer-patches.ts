@@ -33,7 +33,10 @@ export class ConsumerTracker {
   private readonly isOpen = new Map<object, boolean>();
   private hasHandler = false;
 
-  /** Whether a server may still deliver events. An older Nest doesn't list its servers, but closes them last, so they count as open. */
+  /**
+   * Whether a microservice's server may still deliver events to a handler. An older Nest doesn't list its servers, but closes them last, so
+   * they count as open.
+   */
   get isAnyOpen(): boolean {
     return this.hasHandler && (this.isOpen.size === 0 || [...this.isOpen.values()].includes(true));
   }

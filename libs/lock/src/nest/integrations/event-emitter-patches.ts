@@ -63,16 +63,17 @@ function isNeverAwaited(listener: Method, options: ListenerOptions | undefined):
 }
 
 /**
- * Wraps a listener that nobody awaits, so that it is treated like a listener of `emit()`, even while `emitAsync()` waits for a slower one.
+ * Wraps an event listener that `emitAsync()` doesn't wait for. The library must treat the listener like one of `emit()`, which runs
+ * independently of the sender, even while `emitAsync()` is still waiting for another listener of the event.
  */
 function wrapUnawaitedListener(listener: Method & { readonly _origin?: Method }): Method {
   function wrapper(this: unknown, ...event: unknown[]): void {
     const result = asListeners(event, () => listener.apply(this, event));
     // If the sender's transaction is rolled back, the listener's locked call rejects. EventEmitter2 drops this promise, so the application
-    // can't catch that error.
+    // can't catch that error, and it is logged here.
     if (result instanceof Promise) void result.catch(logIfSenderRolledBack);
   }
-  // `off(event, listener)` finds a wrapped listener by this property.
+  // EventEmitter2's `off(event, listener)` finds a wrapped listener by the property `_origin`.
   return Object.assign(wrapper, { _origin: listener._origin ?? listener });
 }
 

@@ -57,12 +57,16 @@ export class Leaders implements OnApplicationBootstrap, OnModuleDestroy {
   }
 
   onApplicationBootstrap(): void {
-    // The application may be started inside a lock, such as one for its migrations. An election must not become part of that call.
+    // The application may be started inside a lock, such as one for its migrations. Run each leader election outside that lock's async
+    // context, or the election would count as a nested call of the lock's holder.
     for (const candidate of this.candidates.splice(0))
       outsideLocks(() => void new LeaderElection(this.app, candidate).run());
   }
 
-  /** Ends all elections and terms. This doesn't wait, because the shutdown waits for the leaders' locks as it does for all other locks. */
+  /**
+   * Stops all leader elections, and aborts the signal of each `@Leader` method that is running. This doesn't wait, because the shutdown
+   * waits for the leaders' locks as it does for all other locks.
+   */
   onModuleDestroy(): void {
     this.stop.abort();
   }
@@ -88,9 +92,9 @@ export class Leaders implements OnApplicationBootstrap, OnModuleDestroy {
   }
 
   /**
-   * Runs a leader's method for one term. The term lasts until the signal has aborted and the method has ended, so that the method can clean
-   * up before the next leader starts. A method that ignores the signal is given up after `shutdownTimeout`, because it would otherwise keep
-   * this process out of all later elections.
+   * Runs a `@Leader` method for one term, which is one period in which this process is the leader. The term lasts until the signal has
+   * aborted and the method has ended, so that the method can clean up before the next leader starts. A method that ignores the signal is
+   * given up after `shutdownTimeout`, because it would otherwise keep this process out of all later elections.
    */
   private async runTerm(label: string, signal: AbortSignal, method: () => unknown): Promise<void> {
     // The method may add any number of listeners to the signal during a long term, and Node would warn of a leak above ten.
@@ -131,8 +135,9 @@ function instancesWithLeaders(modules: ModulesContainer): ReadonlySet<object> {
 }
 
 /**
- * Throws if two different methods lead the same key, because only one of them would ever run. Several instances of one method may share a
- * key, as several processes do. But two spellings of one key also throw, because they look like two leaderships and are one.
+ * Throws if two different `@Leader` methods have the same key, because only one of them would ever run. Several instances of one method may
+ * share a key, as several processes do. Two spellings that normalize to the same key also throw, because they look like two locks and are
+ * one.
  */
 function checkKeysDiffer(candidates: readonly Candidate[], defaults: LockDefaults | undefined): void {
   const lockOf = ({ key, options }: Candidate): string =>

@@ -22,11 +22,17 @@ import { onEachServer } from '../integrations/event-consumer-patches.js';
 export interface LifecycleSteps {
   /** Runs before any `onModuleInit` of the application, because locked methods must already work in those hooks. */
   beforeInit(): void;
-  /** Runs after all `onModuleInit` hooks, and before leaders, scheduled jobs and requests begin. Failed table checks are repeated here. */
+  /**
+   * Runs after all `onModuleInit` hooks, and before leaders, scheduled jobs and requests begin. Checks again for the library's tables that
+   * were missing, because a hook may have run a migration.
+   */
   beforeBootstrap(): Promise<void>;
   /** Runs after all `onApplicationBootstrap` hooks, and reads the schedules of the jobs. Unlike the other steps, it is called only once. */
   afterBootstrap(): Promise<void>;
-  /** Runs before the application closes anything in `onModuleDestroy`. From here on, no tick or leadership begins. */
+  /**
+   * Runs before the application closes anything in `onModuleDestroy`. From here on, this process starts no scheduled job and becomes no
+   * leader.
+   */
   beforeDestroy(): Promise<void>;
   /**
    * Runs after the application's servers and consumers have closed, and before the application closes its databases in
@@ -38,14 +44,15 @@ export interface LifecycleSteps {
 const applications = new WeakMap<ModulesContainer, LifecycleSteps>();
 
 /**
- * The applications in which `onApplicationBootstrap` has run for the first of the two modules. The second module then runs
- * `afterBootstrap`.
+ * The applications whose `onApplicationBootstrap` hooks have begun. The library has one empty module at each end of Nest's hook order. The
+ * module that runs first adds the application here, so the other module knows that it runs last, and calls `afterBootstrap`.
  */
 const bootstrapping = new WeakSet<ModulesContainer>();
 
 export function setLifecycleSteps(modules: ModulesContainer, hooks: LifecycleSteps): void {
   applications.set(modules, hooks);
-  // In a hybrid application, the consumers of a microservice can start before any lifecycle hook has run.
+  // In a hybrid application, the consumers of a microservice can start before any lifecycle hook has run. So `beforeInit` also runs as soon
+  // as a microservice's server exists.
   onEachServer(modules, () => hooks.beforeInit());
 }
 
@@ -79,5 +86,8 @@ function moduleAt(rank: number): Type {
   return LockHooksModule;
 }
 
-/** The two empty modules, one for each end of Nest's order. `LockModule` imports them. */
+/**
+ * Two empty modules whose lifecycle hooks Nest calls before and after those of all other modules. `LockModule` imports them, in order to
+ * run its own steps first or last.
+ */
 export const HOOK_MODULES: readonly Type[] = [moduleAt(-1), moduleAt(Infinity)];

@@ -43,7 +43,7 @@ export const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
 
 type Get = StrategyContext['get'];
 
-/** The injection token of a function with which strategies and data layers look up the application's providers. */
+/** The injection token of a function with which lock strategies and the option `transactions` look up the application's providers. */
 export const INSTANCES = Symbol.for('nestjs-distributed-lock:instances');
 
 export const PROVIDERS: Provider[] = [

@@ -30,7 +30,8 @@ const READ_COMMITTED_NOTE =
 
 export function listLocks(app: ListedApplication, places: readonly ListedPlace[]): readonly string[] {
   const { strategies, transactions } = app;
-  // In a test, list only the strategies. A test double doesn't know the rows and transactions of the strategy that it replaces.
+  // If a test has replaced a strategy with a test double, log only the names of the strategies, and no line per lock. The double doesn't
+  // know which rows and transactions the real strategy would use, so those lines would be wrong.
   if (strategies.names.some((name) => strategies.get(name).isOfTest)) return [describeStrategies(strategies)];
   const lines = places.map(
     ([label, locks]) => `Locked ${label} ${locks.map((lock) => describeLock(app, lock)).join('; ')}`,
@@ -42,7 +43,10 @@ export function listLocks(app: ListedApplication, places: readonly ListedPlace[]
   return [describeStrategies(strategies), ...new Set(lines), ...(isOnMysql ? [READ_COMMITTED_NOTE] : [])];
 }
 
-/** The first line of the list, which names each strategy and its scope. It also applies to calls of `LockService`, which have no lines. */
+/**
+ * The first line of the startup log's list of locks. It names each strategy, and says whether the strategy locks across all servers or in
+ * this process only.
+ */
 function describeStrategies(strategies: LockStrategyProvider): string {
   const all = strategies.names.map((name) => {
     const isShared = strategies.get(name).traits.scope === 'shared';

@@ -26,7 +26,7 @@ export interface Job {
 export interface Queue {
   readonly defaultJobOptions?: JobOptions;
   getJob(id: string): Promise<Job | null | undefined>;
-  /** From BullMQ 6 on. */
+  /** Returns the queue's storage backend, Redis or PostgreSQL. Only BullMQ 6 and newer have this method. */
   getBackend?(): object;
 }
 
@@ -40,7 +40,10 @@ export interface QueuePackage {
   readonly noDelay: 0 | undefined;
   /** Where the options stand among the arguments of `add()`. */
   optionsIndex(args: readonly unknown[]): number;
-  /** Whether a job with these options can be held: after its delay is cut short, the job must behave as if it had never had the delay. */
+  /**
+   * Whether a job with these options can be held back until a transaction ends. The library does so by adding the job with a delay, and
+   * promoting it later. The job must then behave as if it had never had the delay.
+   */
   canHold(options: JobOptions): boolean;
 }
 
@@ -56,8 +59,8 @@ const BULL: QueuePackage = {
   noDelay: 0,
   // In Bull, the job's name is optional: `add(data, options)`.
   optionsIndex: ([name]) => (typeof name === 'string' ? 2 : 1),
-  // Bull can't move a delayed job to the front of its queue, so a job with `lifo` can't be held. If the job has a priority, Bull ignores
-  // `lifo`.
+  // The library holds a job back by delaying it until the transaction ends. Bull can't move a delayed job to the front of its queue, so a
+  // job with `lifo` is not held back, unless it also has a priority, which makes Bull ignore `lifo`.
   canHold: (options) => isPlainJob(options) && !goesToFront(options),
 };
 
@@ -67,8 +70,9 @@ export function packageOf(value: object): QueuePackage | undefined {
 }
 
 /**
- * Whether a job has no delay, no repetition, and at most a simple deduplication. With further options such as `replace`, a deduplication
- * would pass the delay on to another job, or treat a delayed job differently.
+ * Whether the library can safely add a temporary delay to a job. That is the case if the job has no delay of its own, doesn't repeat, and
+ * has no deduplication options other than `id` and `ttl`. With an option such as `replace`, BullMQ would pass the delay on to another job,
+ * or treat a delayed job differently.
  */
 function isPlainJob({ delay, repeat, debounce, deduplication = debounce }: JobOptions): boolean {
   const isPlain = Object.entries(deduplication ?? {}).every(([name, on]) => !on || /^(id|ttl)$/.test(name));
@@ -85,8 +89,8 @@ export function mayBeDuplicate({ jobId, deduplication, debounce }: JobOptions): 
 }
 
 /**
- * Whether a queue's commands arrive in the order of sending. On Redis they do, through one `client`. BullMQ's PostgreSQL backend has a
- * pool.
+ * Whether a queue's commands reach its server in the order in which they were sent. That is true with Redis, where the queue has a single
+ * `client`. It is false with BullMQ's PostgreSQL backend, which uses a connection pool.
  */
 export function keepsOrderOfCommands(queue: Queue): boolean {
   return 'client' in (queue.getBackend?.() ?? queue);

@@ -1,26 +1,37 @@
-/** Starts the jobs that `hold-jobs-until-commit.ts` has held back with a delay. The jobs enter their queue in the order in which they were added. */
+/**
+ * Starts the BullMQ or Bull jobs that were held back with a delay until a transaction ended (see `hold-jobs-until-commit.ts`). The jobs
+ * enter their queue in the order in which they were added.
+ */
 import { withTimeout } from '../../utils/with-timeout.js';
 import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue } from './bull-adapters.js';
 
 /**
- * The delay with which a held job is added. The job starts by itself after this time if the process dies, or if the transaction lasts
- * longer. The number is odd on purpose, so that a held job can be recognized by its delay.
+ * The delay that the library gives to a job which is added inside a locked call's transaction, so that no worker takes the job before the
+ * commit. The end of the transaction cuts the delay short. If the process dies, or the transaction lasts longer, the job starts by itself
+ * after this time. The number is odd on purpose, so that the library can recognize its own delay.
  */
 export const HOLD_DELAY_MS = 59_993;
 
-/** How long later jobs wait while one job is being started. A single dead connection in a pool must not block the whole queue. */
+/**
+ * Where delayed jobs are promoted one after another: how long the next job waits for the promotion of the previous one. Without a limit,
+ * one dead connection in a pool would block all later jobs.
+ */
 const MAX_PROMOTION_MS = 10_000;
 
-/** Starts the held jobs of one queue. */
+/** Promotes the jobs of one queue that the library has delayed until the end of a transaction, so that workers can take them. */
 export class JobStarter {
   private readonly running = new Set<Promise<unknown>>();
-  /** Resolves when no job that was passed to {@link start} so far can be overtaken any more. */
+  /**
+   * Resolves when the jobs of all earlier calls of {@link start} have their place in the queue. The next call waits for this, so that jobs
+   * keep their order.
+   */
   private lastTurn: Promise<unknown> = Promise.resolve();
 
   constructor(private readonly queue: Queue) {}
 
   /**
-   * Starts jobs, and never rejects. If a job can't be started now, because the queue's server is down, the job starts when its delay ends.
+   * Promotes delayed jobs, so that workers can take them, and never rejects. If a job can't be started now, because the queue's server is
+   * down, the job starts when its delay ends.
    */
   start(jobs: readonly Job[]): Promise<unknown> {
     const starting = keepsOrderOfCommands(this.queue) ? this.startTogether(jobs) : this.startInTurn(jobs);
@@ -34,8 +45,8 @@ export class JobStarter {
   }
 
   /**
-   * For a queue with one connection, which keeps commands in order. The next call's jobs wait until these commands are sent, not for their
-   * replies.
+   * Promotes all the jobs at once. This is for a queue with a single connection, which keeps commands in order. The jobs of the next call
+   * therefore wait only until these commands have been sent, and not for the replies.
    */
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));
@@ -71,12 +82,14 @@ export class JobStarter {
 }
 
 async function promote(job: Job): Promise<void> {
-  // The delay is over, so the job may have run already and be waiting for its next attempt. That wait must not be cut short.
+  // Don't promote a job after the library's delay is over. The job may have run and failed by now, and be delayed again for a retry. That
+  // backoff must not be cut short.
   if (Date.now() - job.timestamp >= HOLD_DELAY_MS) return;
   try {
     await job.promote();
     if (goesToFront(job.opts)) await job.changePriority?.({ priority: 0, lifo: true });
   } catch {
-    // The job has been removed, or the queue's server is down.
+    // The job has been removed, or the queue's server is down. Ignore the error, because a job that still exists starts when its delay
+    // ends.
   }
 }

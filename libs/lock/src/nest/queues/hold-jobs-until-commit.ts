@@ -18,33 +18,36 @@ import { findQueues } from './queue-finder.js';
 import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
 import type { Job, JobOptions, Queue, QueuePackage } from './bull-adapters.js';
 
-/** How long a call that is ending waits for its held jobs to be started. */
+/**
+ * After its transaction has ended, a locked call promotes the queue jobs that were delayed until then. This is how long the call waits for
+ * those promotions.
+ */
 const MAX_START_WAIT_MS = 1_000;
 
-/** How long `close()` of a queue waits for the jobs that are being started. */
+/** How long `close()` of a queue waits for the promotions of delayed jobs that are in progress. */
 const MAX_CLOSE_WAIT_MS = 10_000;
 
 /**
- * Code that calls one of these methods of a job waits or polls for the job. So each starts a held job, or the call would wait for its own
- * commit.
+ * The methods with which code waits or polls for a queue job. If the job is being held back until the transaction ends, each of these
+ * methods starts the job at once. Otherwise a locked method that awaits `job.waitUntilFinished()` would wait for its own commit.
  */
 const JOB_WAIT_METHODS = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
 
-/** A job, and the starter of its queue. */
+/** A job that is held back until its transaction ends, and the object that will then start the job in its queue. */
 type HeldJob = readonly [Job, JobStarter];
 
-/** The held jobs of each transaction, in the order in which they were added. */
+/** For each transaction, the queue jobs that are held back until it ends, in the order in which they were added. */
 const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
 
 /**
- * The transactions whose method has listed or counted the jobs of a queue. Their jobs are not held, because the next holder of the lock
- * will read the queue too, perhaps before a held job has been started.
+ * The transactions in which a locked method has listed or counted the jobs of a queue. Jobs that such a method adds are not held back until
+ * the commit. The next holder of the lock will read the queue too, and could miss a job that is still delayed.
  */
 const queueReaders = new WeakSet<Transaction>();
 
 export function holdJobsOfQueues(modules: ModulesContainer): void {
-  // A queue with `add` as an own property has a test's spy on it, and is left alone. `attempt` skips a frozen queue, which can't be
-  // wrapped.
+  // Wrap each queue once. A queue with `add` as an own property has a test's spy on it, and is left alone. `attempt` ignores the error that
+  // wrapping a frozen queue throws.
   for (const [queue, found] of findQueues(modules))
     if (!Object.hasOwn(queue, 'add') && isFirstPatch(queue, 'held jobs'))
       attempt(() => new JobHolder(queue, found).wrapQueue());
@@ -79,20 +82,22 @@ class JobHolder {
       });
       return this.holdAdded(addBulk(jobs, ...rest), transaction);
     });
-    // A helper that has only the id of a held job may fetch the job, and then wait for it. The waiting starts the job. Fetching alone, as
-    // in a check for duplicates, doesn't.
+    // Code may fetch a job by its id and wait for it, while the job is still held back until the commit. Waiting on the fetched job must
+    // start it, or the call would wait for its own commit. Fetching alone, as in a check for duplicates, doesn't start the job.
     wrapUnlessSpied(queue, 'getJob', (getJob, args) => {
       const transactions = transactionsOfCalls().filter((each) => heldJobs.has(each));
       if (transactions.length === 0) return getJob(...args);
       return Promise.resolve(getJob(...args)).then((job) => (this.watchFetched(job, transactions), job));
     });
-    // All methods that list or count jobs go through these two.
+    // Before a locked method lists or counts jobs, start the jobs that its transaction holds back, so that the result includes them. All
+    // methods that list or count jobs go through `getJobs` or `getJobCounts`.
     waitBefore(queue, ['getJobs', 'getJobCounts'], () => {
       const transactions = transactionsOfCalls();
       for (const each of transactions) queueReaders.add(each);
       return startHeld(transactions);
     });
-    // A script that has added thousands of jobs may close its application before all of them are started.
+    // Let `close()` wait for the jobs that are being promoted. A script that has added thousands of jobs may close its application before
+    // all of them have left their delay.
     waitBefore(queue, ['close'], () => {
       const finishing = this.starter.pendingStarts();
       return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
@@ -100,7 +105,8 @@ class JobHolder {
   }
 
   private optionsToSend(given: JobOptions | undefined, transaction?: Transaction): JobOptions | undefined {
-    // A worker may add a job again with the stored options of a job that was held. The new job must not inherit that delay.
+    // A worker may add a new job with the stored options of an old job, which include the delay that the library added to hold the old job
+    // back. Remove that delay from the new job.
     const options = given?.delay === HOLD_DELAY_MS ? { ...given, delay: 0 } : given;
     return transaction && this.queuePackage.canHold({ ...this.queue.defaultJobOptions, ...options })
       ? { ...options, delay: HOLD_DELAY_MS }
@@ -117,7 +123,7 @@ class JobHolder {
   }
 
   private hold(jobs: readonly Job[], transaction: Transaction): Promise<void> | undefined {
-    // Hide the delay, because the method may pass the job on, for example as the response of a route.
+    // Hide the library's delay on the job object, because the method may pass the job on, for example as the response of a route.
     for (const job of jobs) job.opts.delay = job.delay = this.queuePackage.noDelay;
     if (!isPending(transaction)) return start(jobs.map((job) => [job, this.starter]));
     const held = heldJobs.get(transaction) ?? new Map<Job, JobStarter>();
@@ -130,7 +136,10 @@ class JobHolder {
     return undefined;
   }
 
-  /** `getJob()` returns a new object for a held job. Waiting on that object must start the job, just as waiting on the original does. */
+  /**
+   * `getJob()` returns a new object, even for a job that is held back until the commit. This makes `waitUntilFinished()` and similar
+   * methods of that object start the job, as they do on the object that `add()` returned.
+   */
   private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
     if (!hasHoldDelay(fetched)) return;
     waitBefore(fetched, JOB_WAIT_METHODS, () =>
@@ -156,8 +165,8 @@ function writingTransaction(): Transaction | undefined {
 }
 
 /**
- * The transactions around the running code that a locked call has begun. A transaction that the application begins is left alone, because
- * its jobs start before the commit without the library, too.
+ * The transactions around the running code that were begun by a locked call. Only these hold back queue jobs. In a transaction that the
+ * application begins itself, jobs start before the commit, as they would without the library.
  */
 function transactionsOfCalls(): readonly Transaction[] {
   return levelsAround().flatMap(({ transaction }) => (transaction.begunBy === 'lock' ? transaction : []));
@@ -181,7 +190,8 @@ function startHeld(
 }
 
 /**
- * Starts held jobs. The locked call awaits this, so that the lock's next holder finds the jobs in the queue, and a script can exit safely.
+ * Starts jobs that were held back until the end of a transaction. The locked call awaits this, so that the lock's next holder finds the
+ * jobs in the queue, and a script can exit safely.
  */
 function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
   if (jobs.length === 0) return undefined;

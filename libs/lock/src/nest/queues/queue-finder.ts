@@ -9,12 +9,15 @@ import { attempt, ownValue } from '../../utils/provider-proxies.js';
 import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { packageOf, type Queue, type QueuePackage } from './bull-adapters.js';
 
-/** How many entries of one collection are searched. A cache with millions of entries would otherwise slow the startup. */
+/**
+ * How many items of one array, `Map`, `Set` or object are searched for BullMQ and Bull queues. A cache with millions of entries would
+ * otherwise slow the startup.
+ */
 const MAX_SEARCHED_ENTRIES = 1_000;
 
 /**
- * Plain objects that have reached `MAX_SEARCHED_ENTRIES`. Listing a million keys takes half a second, so such an object is searched only
- * once.
+ * Plain objects with more properties than the search for queues looks at. Listing a million keys takes half a second, so later searches
+ * skip these objects.
  */
 const oversized = new WeakSet<object>();
 
@@ -31,8 +34,8 @@ export function findQueues(modules: ModulesContainer): ReadonlyMap<Queue, QueueP
 }
 
 /**
- * Whether a value is an array, a `Map`, a `Set` or a plain object. Proxies are skipped, because one of nestjs-cls may work only in a
- * request.
+ * Whether a value is an array, a `Map`, a `Set` or a plain object. Proxies are skipped, because a proxy provider of nestjs-cls may throw
+ * outside a request.
  */
 function isCollection(value: object): boolean {
   if (types.isProxy(value)) return false;

@@ -11,9 +11,10 @@ export function wrapUnlessSpied(object: object, name: string, wrapper: Wrapper):
 const belowOverrides = new WeakMap<object, Map<string, Wrapper>>();
 
 /**
- * Wraps a queue's method below any override. An application's subclass of `Queue` may give `add()` default options, or return only the
- * job's id. So the override gets the application's arguments unchanged, and the wrapper runs where the override calls the package's method.
- * That method is patched on the package's prototype, and calls of other queues pass through it unchanged.
+ * Wraps a queue's method where BullMQ or Bull defines it, and not where a subclass overrides it. An application's subclass of `Queue` may
+ * give `add()` default options, or return only the job's id. So the override gets the application's arguments unchanged, and the wrapper
+ * runs where the override calls the package's method. That method is patched on the package's prototype, and calls of other queues pass
+ * through it unchanged.
  */
 export function wrapBelowOverrides(queue: object, name: string, wrapper: Wrapper): void {
   const owners: object[] = [];

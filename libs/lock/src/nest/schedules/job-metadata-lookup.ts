@@ -20,7 +20,8 @@ export function jobOf(instance: object, propertyKey: string | symbol): DeclaredJ
 }
 
 /**
- * The `@ExclusiveJob` of a method, but only if the method runs once per tick: it has `@Cron` or `@Interval`, and no `oncePerTick: false`.
+ * The `@ExclusiveJob` of a method, but only if a single server must run the method at each scheduled time. That is the case if the method
+ * has `@Cron` or `@Interval`, and no `oncePerTick: false`.
  */
 export function tickJobOf(instance: object, propertyKey: string | symbol): DeclaredJob | undefined {
   const job = jobOf(instance, propertyKey);

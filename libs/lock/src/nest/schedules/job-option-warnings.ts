@@ -5,7 +5,7 @@ import { labelOf } from '../../core/decorators/method-wrapping.js';
 import { nextTickOf } from './cron/nest-schedule-adapter.js';
 import type { TickJob } from './ticks/tick-job-runner.js';
 
-/** Returns the warnings for the jobs that run once per tick. Call this after the scheduler has registered the jobs. */
+/** Returns the warnings for the scheduled jobs with `@ExclusiveJob`. Call this after the scheduler has registered the jobs. */
 export function jobOptionWarnings(all: readonly TickJob[]): readonly string[] {
   const now = Date.now();
   const jobs = all.flatMap((job) => {

@@ -11,10 +11,16 @@ import { locksOf, tickJobOf } from './job-metadata-lookup.js';
 import { checkTicksDiffer, TickCollisionDetector } from './ticks/tick-collision-check.js';
 import { TickJob, type JobParts } from './ticks/tick-job-runner.js';
 
-/** How often the jobs are polled for the effects of `setTime()`, `stop()` and `start()`. A poll sends nothing unless a job has changed. */
+/**
+ * How often the jobs are polled for the effects of `setTime()`, `stop()` and `start()`. The scheduler has no event for these. A poll writes
+ * nothing to the store unless a job has changed.
+ */
 const POLL_INTERVAL_MS = 1_000;
 
-/** The registry of one application's jobs that run once per tick. It manages them from startup to shutdown. */
+/**
+ * The registry of one application's scheduled `@ExclusiveJob` methods, of which only one server runs each scheduled time (tick). It manages
+ * them from startup to shutdown.
+ */
 export class TickJobRegistry {
   private readonly jobs: TickJob[] = [];
   private readonly collisionDetector = new TickCollisionDetector();
@@ -22,7 +28,10 @@ export class TickJobRegistry {
 
   constructor(readonly app: JobParts) {}
 
-  /** Returns the job of a method, and creates the job on first use. Undefined if the method doesn't run once per tick. */
+  /**
+   * Returns the job of a method, and creates the job on first use. Undefined unless the method has `@ExclusiveJob` with `@Cron` or
+   * `@Interval`, and no `oncePerTick: false`.
+   */
   of(instance: object, propertyKey: string | symbol): TickJob | undefined {
     const known = this.jobs.find(
       ({ method }) => method.instance === instance && method.propertyKey === propertyKey,
@@ -56,16 +65,18 @@ export class TickJobRegistry {
   /**
    * Starts the jobs, and returns warnings. Called after all `onApplicationBootstrap` hooks, in which the application may change schedules.
    *
-   * @throws {LockConfigurationError} `catchUp` can't work for a job, or two jobs would take each other's ticks.
+   * @throws {LockConfigurationError} `catchUp` can't work for a job, or two jobs with the same key and time would keep each other from
+   *   running.
    */
   start(): readonly string[] {
     try {
       for (const job of this.jobs) checkCatchUp(job);
-      // Resolve all keys before any job starts, because a job's record lists the other jobs with the same key.
+      // Resolve all keys before any job starts, because a job's status record in the store lists the other jobs with the same key.
       for (const job of this.jobs) if (job.schedule !== undefined) job.tryTarget();
       checkTicksDiffer(this.jobs);
     } catch (error) {
-      // Nest doesn't close an application whose startup has failed, and the scheduler's timers would keep the process alive.
+      // Nest doesn't close an application whose startup has failed, and the scheduler's timers would keep the process alive. So stop the
+      // jobs here.
       for (const job of this.jobs) job.schedule?.stop();
       throw error;
     }
@@ -77,19 +88,22 @@ export class TickJobRegistry {
     return jobOptionWarnings(this.jobs);
   }
 
-  /** At shutdown, stops claiming ticks. If the application stops a job after this point, the job is not recorded as stopped. */
+  /**
+   * At shutdown, stops this process from taking further scheduled runs, so that other servers get them. If the application stops a job
+   * after this point, the job is not recorded as stopped.
+   */
   endClaims(): Promise<void> {
     this.pollSchedules();
     clearInterval(this.pollTimer);
     return this.app.claims.close();
   }
 
-  /** Writes the remaining events to the jobs' records. Call this before the strategies close. */
+  /** Writes the pending updates to the jobs' status records in the store. Call this before the strategies close. */
   async close(): Promise<void> {
     await Promise.all(this.jobs.map((job) => job.close()));
   }
 
-  /** Resolves when this process's pending events are written to the jobs' records, or after a second at the latest. */
+  /** Resolves when this process's pending updates are written to the jobs' status records in the store, or after a second at the latest. */
   async flush(): Promise<void> {
     this.pollSchedules();
     await Promise.all(this.jobs.map((job) => job.flush()));

@@ -1,6 +1,7 @@
 /**
- * Connects `@ExclusiveJob` to the scheduler, so that only one server runs each tick. Before the scheduler calls such a method, the process
- * claims the tick (`tick-claims.ts`). Only the process that gets the claim calls the method, which then takes its ordinary lock.
+ * Connects `@ExclusiveJob` to the scheduler, so that only one server runs each tick, which is one scheduled time of a job. Before the
+ * scheduler calls such a method, the process claims the tick, by taking a lock that is named after that time (`tick-claims.ts`). Only the
+ * process that gets the claim calls the method, which then takes its ordinary lock.
  *
  * `nest-schedule-adapter.ts` and `cron-ticks.ts` tell which tick is firing, and `tick-job-runner.ts` claims and runs the tick for one job.
  * `job-metadata-lookup.ts` tells which methods have ticks. `job-checks.ts` fails the startup if another scheduled method would run on every server.
@@ -31,7 +32,8 @@ export interface JobApplication extends JobParts {
 const applications = processGlobal('job-applications', () => new WeakMap<Host, JobApplication>());
 
 /**
- * Makes the application's jobs claim their ticks. Must be called before the `onModuleInit` hooks, in which the scheduler finds its methods.
+ * Patches the scheduler, so that only one server runs each scheduled time of the application's `@ExclusiveJob` methods. Must be called
+ * before the `onModuleInit` hooks, in which the scheduler finds its methods.
  */
 export function enableTickClaims(application: JobApplication): void {
   applications.set(application.host, application);
@@ -41,7 +43,10 @@ export function enableTickClaims(application: JobApplication): void {
   );
 }
 
-/** Returns the filter that decides whether this process runs a tick of a method. Undefined if the method doesn't run once per tick. */
+/**
+ * Returns the function that the scheduler calls in place of an `@ExclusiveJob` method, and that runs the method only if this process wins
+ * the scheduled time. Undefined for any other method, and with `oncePerTick: false`.
+ */
 export function filterOf(instance: object, propertyKey: string): TickFilter | undefined {
   // `instance` may be a primitive, because the scheduler also scans providers that are strings or numbers.
   const label = tickJobOf(Object(instance) as object, propertyKey)?.lock.label;
@@ -58,8 +63,8 @@ export function filterOf(instance: object, propertyKey: string): TickFilter | un
 }
 
 /**
- * Returns a filter for a scheduled method that claims no ticks, but skips its runs while its key is held. The filter lets every call pass,
- * and only logs a warning if a run seems to hang.
+ * Returns a wrapper for a scheduled method that skips its run while its key is held, but isn't limited to one run per scheduled time, as
+ * with `oncePerTick: false`. The wrapper lets every call pass, and only logs a warning if a run seems to hang.
  */
 function hangWarningFilterOf(instance: object, propertyKey: string): TickFilter | undefined {
   const method = locksOf(instance, propertyKey).find(

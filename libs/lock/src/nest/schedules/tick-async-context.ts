@@ -1,16 +1,17 @@
 /**
- * Keeps the ticks of a cron job out of the async context of a failed call.
+ * Keeps the runs of a cron job out of the async context of a locked call that has failed.
  *
- * A cron job sets each timer in the callback of the previous timer. So if a locked method calls `start()` or `setTime()`, all later ticks
- * inherit that call's async context. If the call then failed, the library would reject the writes of those ticks forever.
+ * A cron job sets each timer in the callback of the previous timer. So if a locked method calls `start()` or `setTime()`, all later runs
+ * inherit that call's async context. If the call then failed, the library would reject the writes of those runs forever.
  */
 import { isHoldingCall } from '../../core/call/holding-call.js';
 import { currentFrame, isCall, runAt, type TreeNode } from '../../core/call-tree/frames.js';
 import { outsideLocks } from '../../core/context/outside-locks.js';
 
 /**
- * Runs a tick outside any failed calls and transactions around it. The tick stays inside those that are still active, such as a leader's or
- * a test's.
+ * Performs a scheduled run of a job outside the async context of any locked call or transaction that has failed, because the library
+ * rejects writes there. The run stays inside the calls and transactions that are still active, such as a leader's lock or a test's
+ * transaction.
  */
 export function runOutsideFailedCalls<T>(tick: () => T): T {
   let frame = currentFrame();

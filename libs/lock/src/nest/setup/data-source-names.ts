@@ -6,8 +6,8 @@ import { Logger } from '../../utils/logger.js';
 const NAMED_TOKEN = /^(.+)(?:DataSource|_MikroORM|Connection)$|^\w*TransactionHost\w*?_(.+)$/s;
 
 /**
- * The data source names that the option `transaction` can have in this application. Tokens exist even before Nest has created their
- * instances.
+ * The data source names that the option `transaction` can have in this application. They are read from the injection tokens, which exist
+ * even before Nest has created their instances.
  */
 export function dataSourceNames(modules: ModulesContainer): readonly string[] {
   return [...modules.values()]
@@ -22,7 +22,7 @@ export function dataSourceNames(modules: ModulesContainer): readonly string[] {
 /**
  * Returns a function that tells whether a value such as `transaction: '0'` or `'no'` is the name of a data source, or means `false`. An
  * application with a data source per shard or per country may use such names. If the value is no name, that is logged once, because a
- * custom data layer can have names that no token shows.
+ * custom implementation of the option `transactions` can have data source names that no injection token shows.
  */
 export function createDataSourceMatcher(modules: ModulesContainer): (word: string) => boolean {
   const cache = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();

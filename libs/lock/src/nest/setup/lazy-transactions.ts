@@ -7,7 +7,7 @@ import { isTableError } from '../../contracts/internal/table-errors.js';
  */
 export class LazyTransactions extends LockTransactions {
   private built: LockTransactions | undefined;
-  /** The data sources in which the last check didn't find the lock table. */
+  /** The names of the data sources in which the last check didn't find the lock table. */
   private readonly withoutTable = new Set<string | undefined>();
 
   constructor(private readonly factory: () => LockTransactions) {
@@ -81,7 +81,10 @@ export class LazyTransactions extends LockTransactions {
     await this.built?.close?.();
   }
 
-  /** No transaction can have begun before the factory has been called. */
+  /**
+   * Whether a transaction is open. This doesn't call the `transactions` factory, because no transaction can have begun before its first
+   * call.
+   */
   override isActive(dataSource?: string): boolean {
     return this.built?.isActive(dataSource) ?? false;
   }

@@ -217,7 +217,8 @@ export function moduleOptionWarnings(written: LockModuleSettings, where: string)
   const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
   return [
     ...(retryAfter >= 1_000 ? [inSeconds] : []),
-    // Pass only this one option, because the options may be an instance of a class whose other getters must not run.
+    // Check `shutdownTimeout` for a missing unit. Only this one option is passed, because the options may be an instance of a class whose
+    // other getters must not run.
     ...missingUnitWarnings(where, { shutdownTimeout: written.shutdownTimeout }),
     ...missingUnitWarnings(`${where}({ defaults })`, written.defaults),
     ...strayQuoteWarnings(`A strategy of ${where}`, { resources }),
@@ -296,7 +297,7 @@ export function checkAsyncOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
       'LockModule.forRootAsync needs useFactory, useClass or useExisting. Write { useFactory: () => ({ strategy }) }, or use forRoot.',
     );
   }
-  // Nest silently drops unknown options, such as a `strategy` beside `useFactory`.
+  // Throw for unknown options, such as a `strategy` beside `useFactory`, because Nest would silently drop them.
   const ignored = Object.keys(options).filter((name) => !Object.hasOwn(ASYNC_OPTIONS, name));
   if (ignored.length === 0) return;
   throw new LockConfigurationError(

@@ -47,7 +47,7 @@ export interface LockedApplication {
 /** What the startup has found out about the application's locked methods. */
 export interface LockedMethodsReport {
   readonly methods: readonly LockedMethod[];
-  /** The same locks, grouped by the method or route that takes them. */
+  /** The application's locks, grouped by the method or route that takes them. */
   readonly places: readonly LockedPlace[];
   /** Whether one of the methods handles events. */
   readonly hasEvents: boolean;
@@ -80,7 +80,8 @@ export function prepareLockedMethods(application: LockedApplication): LockedMeth
     for (const ancestor of classChainOf(owner)) classes.add(ancestor);
     for (const method of methodsOf(owner)) {
       inUse.add(method);
-      // The lock of an interceptor is listed with the routes that use the interceptor, further below.
+      // Leave out the lock of a `DistributedLockInterceptor` here. `checkLockedRoutes` lists that lock with each route that uses the
+      // interceptor.
       if (!isLockInterceptor(owner as object))
         places.push([method.label, locksInOrder(owner, method.propertyKey)]);
       if (eventSourceOf((owner as LockableClass).prototype ?? {}, method.propertyKey) !== undefined)
@@ -209,8 +210,8 @@ function knownStrategiesOf(
 }
 
 /**
- * Throws if a method with `batch` is on a request-scoped provider, because calls on different objects never share a run. A durable provider
- * is fine, because the requests of one tenant share it.
+ * Throws if a method with `batch` is on a request-scoped provider, because `batch` combines only calls on the same object, and each request
+ * would have its own object. A durable provider is fine, because the requests of one tenant share it.
  */
 function checkBatchScopes(modules: ModulesContainer): void {
   for (const wrapper of wrappersOf(modules)) {
@@ -233,7 +234,8 @@ function hasTransaction({ strategies, options }: LockedApplication, method: Lock
 }
 
 function isFenced({ strategies }: LockedApplication, method: LockedMethod): boolean {
-  // The resource of a key function is unknown at startup. Assume the default strategy, which is the most likely.
+  // If a method's key is a function, the startup can't know the key's first segment, which selects the strategy. Assume the default
+  // strategy, which is the most likely.
   return (method.resources.length === 0 ? [''] : method.resources).some((resource) => {
     const name = strategies.nameForResource(resource, method.options.strategy, true);
     if (name === undefined) return false;
@@ -283,7 +285,7 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
 
 /**
  * Whether a method's `strategy` option differs from the strategy that its keys would get without the option. Each key is checked, because a
- * custom `LockStrategyProvider` may split one resource between strategies, for example by tenant.
+ * custom `LockStrategyProvider` may give different strategies to keys with the same first segment, for example by tenant.
  */
 function overrulesProvider(
   strategies: LockStrategyProvider,

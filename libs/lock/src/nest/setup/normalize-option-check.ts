@@ -11,7 +11,7 @@ import type { LockedPlace } from '../../core/decorators/locked-method-registry.j
  * A method that locks the key both with and without `normalize` excludes all others, and is allowed. That is how an application changes the
  * option without stopping its servers.
  *
- * @throws {LockConfigurationError} two places have one template or key function, and different values of `normalize`.
+ * @throws {LockConfigurationError} two methods or routes have the same key template or key function, and different values of `normalize`.
  */
 export function checkNormalizeAgrees(
   places: readonly LockedPlace[],

@@ -23,7 +23,10 @@ export class StrategyTransactions {
     this.factories = strategyFactories(options);
   }
 
-  /** Whether each lock of a call is the transaction that the call asks for. */
+  /**
+   * Whether a call's option `transaction` is already fulfilled by its locks. That is the case if each key is locked by a strategy whose
+   * lock is itself a transaction on the requested data source, such as `typeormLock()`, and `LockModule` has no option `transactions`.
+   */
   covers(keys: readonly string[], params: TransactionParams): boolean {
     if (params.transaction === false || this.options.transactions !== undefined) return false;
     return keys.every((key) =>
@@ -31,21 +34,28 @@ export class StrategyTransactions {
     );
   }
 
-  /** Like `covers`, but for a method at startup. If the strategy depends on a call's arguments, it is enough that any strategy would do. */
+  /**
+   * Whether a method's option `transaction` may be fulfilled by its locks, because they are transactions themselves, as with
+   * `typeormLock()`. This is for the startup, when the keys are unknown. If the strategy depends on a call's arguments, one fitting
+   * strategy is enough.
+   */
   mayCover(resources: readonly string[], params: TransactionParams): boolean {
     return this.matchesOf(resources, params).every((matches) => matches.includes(true));
   }
 
   /**
-   * Whether `transaction: false` has no effect on a method: its lock is certainly a transaction, and the option switches off no other
-   * transaction.
+   * Whether `transaction: false` has no effect on a method: its lock is certainly a transaction itself, as with `typeormLock()`, and the
+   * option switches off no other transaction.
    */
   ignoresFalse(resources: readonly string[], strategy: TransactionParams['strategy']): boolean {
     const params = { strategy, transaction: this.options.defaults?.transaction || true };
     return this.matchesOf(resources, params).some((matches) => !matches.includes(false));
   }
 
-  /** For each resource of a method, and each strategy that may lock the resource: whether that lock is the requested transaction. */
+  /**
+   * Returns one list for each resource (the first segment of a key) of a method. The list says, for each strategy that may lock the
+   * resource, whether that strategy's lock is itself the transaction that the method asks for.
+   */
   private matchesOf(
     resources: readonly string[],
     params: TransactionParams,
@@ -65,8 +75,8 @@ export class StrategyTransactions {
     { strategy, transaction }: TransactionParams,
   ): boolean {
     const { factories } = this;
-    // In a test, `TestLocks` declare no resources, so every key gets the default strategy. Look for the real factory that declares the
-    // resource.
+    // In a test, the doubles of `TestLocks` have no option `resources`, so every key gets the default strategy. To get the same result as
+    // in production, look for the real strategy whose `resources` include the key's first segment.
     const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
     const metadata =
       claimants.map(metadataOf).find(({ resources }) => resources?.includes(resource)) ??

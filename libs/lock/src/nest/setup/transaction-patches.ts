@@ -59,10 +59,12 @@ export function watchTransactions(
     return record;
   };
   const watchHost = (host: TransactionHost): void => {
-    // If a test has replaced the host with a mock, the mock may have only the methods of the class, and reading `tx` may throw.
+    // Ignore an error from reading `tx`. A test may have replaced the `TransactionHost` of `@nestjs-cls/transactional` with a mock that has
+    // only the methods of the class.
     const tx = attempt((): unknown => host.tx);
     const missing = missingHostMembers(host);
-    // If the host uses the TypeORM adapter, each of its transactions belongs to a data source, and the data source's patches see it.
+    // If the `TransactionHost` uses the TypeORM adapter, its transactions are those of a TypeORM data source. Patch that data source, so
+    // that the library sees them.
     const record = typeorm && isManager(tx) ? watchSource(sourceOf(tx)) : undefined;
     if (record !== undefined) record.hostContext = { manager: () => host.tx };
     if (!cls) return leaveUnpatched(host);
@@ -95,7 +97,7 @@ export function watchTransactions(
 
 /**
  * Marks data sources that share an injection token. Two calls of `TypeOrmModule.forRoot()` without a name create two global modules.
- * Repositories then get the first data source, and the library gets the last.
+ * Repositories then get the first data source and the library gets the last, so their queries would miss the lock's transaction.
  */
 function markDuplicateDataSources(modules: ModulesContainer): void {
   const sources = new Map<unknown, Source>();

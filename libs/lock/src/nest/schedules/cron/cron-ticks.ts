@@ -1,5 +1,6 @@
 /**
- * Calculates the ticks of a job of the package `cron` 2.3 to 4. The functions get each time as an argument, and never read the clock.
+ * Calculates the ticks of a job of the package `cron` 2.3 to 4. A tick is one scheduled time of the job, which only one server may run. The
+ * functions get each time as an argument, and never read the clock.
  *
  * Around a change to or from daylight saving time, not every instant at which `cron` fires is a tick:
  *
@@ -46,7 +47,10 @@ interface DateTime {
 interface Schedule {
   /** The instant at which `cron` fires next. */
   firingAfter(instant: number): number;
-  /** The next wall time that matches the expression. */
+  /**
+   * The next local time that matches the cron expression. Both times are what a clock in the job's time zone shows, encoded as if that
+   * clock were UTC, so daylight saving time plays no part.
+   */
   matchAfter(wallTime: number): number;
   offsetAt(instant: number): number;
 }
@@ -57,13 +61,16 @@ const HOUR = 3_600_000;
 const DAY = 24 * HOUR;
 const YEAR = 366 * DAY;
 
-/** How many upcoming ticks `shortestSpan` compares to find the smallest gap between two ticks. */
+/** How many upcoming scheduled times of a cron job `shortestSpan` compares, to find the smallest gap between two of them. */
 const SAMPLED_TICKS = 64;
 
 /** How far from a daylight saving change `cron` can fire at a wrong time. No time zone moves its clocks by more than two hours. */
 const MAX_CHANGE_REACH_MS = 3 * HOUR;
 
-/** Finds the tick that a job has fired for at `firedAt`. Undefined if `cron` has fired by mistake, around a daylight saving change. */
+/**
+ * Finds the scheduled time (the tick) that made a cron job fire at `firedAt`. Undefined if the package `cron` has fired by mistake, which
+ * happens around a daylight saving change.
+ */
 export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
   const { realDate, source } = job.cronTime;
   if (realDate === true) return { at: Number(source), until: Number(source) };
@@ -73,7 +80,7 @@ export function tickOf(job: CronJob, firedAt: number): Tick | undefined {
 }
 
 /**
- * Builds the timetable for the job's current cron expression or date.
+ * Builds the `Timetable`, which tells when the job is due, from the job's current cron expression or date.
  *
  * @throws {Error} the expression never matches, such as 30 February.
  */
@@ -106,13 +113,17 @@ function dateTimetable(at: number): Timetable {
 
 function nextTick(schedule: Schedule, time: number): Due {
   let at = schedule.firingAfter(time);
-  // Around a daylight saving change, `cron` may return a "next" time that is not later than the given time.
+  // Around a daylight saving change, `cron` may return a "next" time that is not later than the given time, or a time at which the job
+  // shouldn't run. Search on from a later start until the result is valid.
   for (let from = time; at <= time || !isTick(schedule, at); at = schedule.firingAfter(from))
     from = Math.max(at, from + SECOND);
   return { at, tick: { at, until: schedule.firingAfter(at) } };
 }
 
-/** Finds the last tick that was due by `time`. This is a binary search, because thousands of ticks may have been missed since `first`. */
+/**
+ * Finds the job's last scheduled time that is not after `time`. This is a binary search, because the job may have missed thousands of
+ * scheduled times since `first`.
+ */
 function latestTick(schedule: Schedule, first: Due, time: number): Due {
   let [latest, from, to] = [first, first.at, time];
   while (from < to && latest.tick.until <= time) {
@@ -124,11 +135,15 @@ function latestTick(schedule: Schedule, first: Due, time: number): Due {
   return latest;
 }
 
-/** The smallest gap between two ticks. It is measured in wall time, so that an upcoming daylight saving change doesn't alter the result. */
+/**
+ * The smallest gap between two scheduled times of a cron job, in milliseconds. It is measured by the local clock time, so that an upcoming
+ * daylight saving change doesn't alter the result.
+ */
 function shortestSpan(schedule: Schedule, from: number): number {
   let shortest = Infinity;
   const first = schedule.matchAfter(from);
-  // The next tick is years away, as with 29 February. `cron` looks only eight years ahead, and would throw for the tick after that.
+  // If the next scheduled time is years away, as with 29 February, return the time until then. The package `cron` looks only eight years
+  // ahead, and would throw when asked for the time after that.
   if (first - from > 2 * YEAR) return first - from;
   for (let count = 0, at = first; count < SAMPLED_TICKS && at < first + YEAR; count += 1) {
     const next = schedule.matchAfter(at);
@@ -160,14 +175,15 @@ function lastFiring(schedule: Schedule, time: number): Tick {
 }
 
 /**
- * Whether an instant at which `cron` fires counts as a tick, by the rules in this file's header.
+ * Whether the job should really run at an instant at which `cron` fires. The answer is no only around a daylight saving change: for a time
+ * that doesn't match the expression, and for the second occurrence of a repeated time, unless the job runs at least hourly.
  *
  * `@nestjs/schedule` 6 and newer use a `cron` that can fire at times which don't match the expression. With version 5 and older, an hourly
- * job may not fire in the repeated hour, although that hour has a tick.
+ * job may not fire in the repeated hour, although the library expects a run in that hour.
  */
 function isTick(schedule: Schedule, at: number): boolean {
   const offset = schedule.offsetAt(at);
-  // Positive after the clocks went forward, and negative after they went back.
+  // How far the clocks have just been moved for daylight saving time: positive if forward, negative if back, and otherwise 0.
   const change = offset - schedule.offsetAt(at - MAX_CHANGE_REACH_MS);
   if (change === 0 && schedule.offsetAt(at + MAX_CHANGE_REACH_MS) === offset) return true;
 
@@ -185,7 +201,10 @@ function matchesExpression(schedule: Schedule, wallTime: number): boolean {
   return schedule.matchAfter(wallTime - SECOND) === wallTime;
 }
 
-/** Whether a matching time belongs to a series that continues in the next hour. `0 1,2 * * *` is no series, but just two times of day. */
+/**
+ * Whether a cron job runs at least once per hour around this local time. Such a job keeps running through the hour that is repeated when
+ * daylight saving time ends. `0 1,2 * * *` doesn't count, because it names just two times of day.
+ */
 function isAtLeastHourly(schedule: Schedule, wallTime: number): boolean {
   if (!matchesExpression(schedule, wallTime + HOUR)) return false;
   return matchesExpression(schedule, wallTime - HOUR) || schedule.matchAfter(wallTime) < wallTime + HOUR;

@@ -2,8 +2,8 @@
  * The adapter for `@nestjs/schedule` 3 to 12. The package may not be installed, so this file imports nothing of it, and finds its metadata,
  * its explorer and its registry by name.
  *
- * The scheduler calls a method just as any other caller does. To tell a tick from a manual call, the library patches the explorer, which is
- * the class that hands methods to the scheduler.
+ * The scheduler calls a method just as any other caller does. To tell a scheduled call (a tick) from a manual call, the library patches the
+ * explorer, which is the class that hands methods to the scheduler.
  */
 import { randomUUID } from 'node:crypto';
 import type { ModulesContainer } from '@nestjs/core';
@@ -19,13 +19,16 @@ const NAME = 'SCHEDULER_NAME';
 const TIMEOUT = 'SCHEDULE_TIMEOUT_OPTIONS';
 
 /**
- * Called when the scheduler calls a method, to find out which tick the call belongs to. Resolves to `manual` if the application has fired
- * the job with `fireOnTick()`. Resolves to `no tick` if the scheduler has fired the job by mistake, which happens around a change to or
- * from daylight saving time.
+ * Called when the scheduler calls a method, to find out which scheduled time (tick) the call is for. Resolves to `manual` if the
+ * application has fired the job with `fireOnTick()`. Resolves to `no tick` if the scheduler has fired the job by mistake, which happens
+ * around a change to or from daylight saving time.
  */
 export type CurrentTickReader = (modules: ModulesContainer) => Promise<Tick | 'manual' | 'no tick'>;
 
-/** Stands between the scheduler and a method, and runs `call` only if this process gets the tick. `args` are the arguments of that call. */
+/**
+ * A function that the scheduler calls in place of a job's method. It runs `call` only if this process is the one that may run the job at
+ * this scheduled time. `args` are the arguments of the method.
+ */
 export type TickFilter = (
   tickNow: CurrentTickReader,
   args: readonly unknown[],
@@ -46,17 +49,17 @@ export interface Schedule {
   stop(): void;
 }
 
-/** The first future tick that this process will fire after the given tick. Null if the job will not fire again. */
+/** The job's next scheduled time in this process, after both now and the time `tick`. Null if the job will not fire again. */
 export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | null {
   try {
     return schedule?.timetable.nextAfter(Math.max(Date.now(), tick, schedule.startsAt ?? 0)) ?? null;
   } catch {
-    // The package `cron` throws if it finds no tick within the next eight years.
+    // The package `cron` throws if the job has no scheduled time within the next eight years.
     return null;
   }
 }
 
-/** Tells the current tick and the schedule of one method with `@Cron` or `@Interval`. */
+/** For one method with `@Cron` or `@Interval`: tells which scheduled time is firing now, and what the method's current schedule is. */
 interface TickSource {
   readonly now: CurrentTickReader;
   /** Returns undefined until the scheduler has registered the job. */
@@ -89,7 +92,10 @@ export function isScheduled(instance: object, propertyKey: string | symbol): boo
   return hasAnyMetadata([CRON, INTERVAL], instance, propertyKey);
 }
 
-/** Whether a method has `@Timeout`. Such a method has no ticks, because each server counts the delay from its own startup. */
+/**
+ * Whether a method has `@Timeout`. Such a method has no scheduled time that all servers share, because each server counts the delay from
+ * its own startup.
+ */
 export function hasTimeout(instance: object, propertyKey: string | symbol): boolean {
   return hasAnyMetadata([TIMEOUT], instance, propertyKey);
 }
@@ -127,7 +133,7 @@ export function hasUnknownScheduler(modules: ModulesContainer): boolean {
   return (hasExplorer || providersWith('getCronJobs', modules).length > 0) && !hasScheduler(modules);
 }
 
-/** Names the internals of `@nestjs/schedule` that the library needs to read a method's ticks, and that the installed version lacks. */
+/** Names the internals of `@nestjs/schedule` that the library needs to tell when a method is due, and that the installed version lacks. */
 export function missingSchedulerMembers(
   modules: ModulesContainer,
   instance: object,
@@ -140,7 +146,8 @@ export function missingSchedulerMembers(
 }
 
 /**
- * Patches the scheduler, so that each scheduled call of a method passes through the method's filter.
+ * Patches the scheduler, so that each scheduled call of a method first passes through the function that `filterOf` returns for the method.
+ * That function decides whether this process runs the call.
  *
  * Nest may not have created the explorer yet, so the patch goes on the explorer's class. All applications in the process share that class,
  * and so they must all pass the same `filterOf`.
@@ -174,7 +181,10 @@ export function scheduleOf(
   return tickSources.get(instance)?.[propertyKey]?.schedule(modules);
 }
 
-/** Builds the function that the scheduler gets in place of a method. The function has the method's metadata, and calls the filter. */
+/**
+ * Builds the function that the scheduler gets in place of a method. The function has the method's metadata, and lets `filter` decide
+ * whether the method runs.
+ */
 function wrapWithFilter(filter: TickFilter, instance: object, propertyKey: string): Method {
   const method = (instance as Methods)[propertyKey];
   const scheduled: Method = async (...args) => {
@@ -204,8 +214,8 @@ function isCron(method: Method): boolean {
 const CRON_TYPE = 1;
 
 /**
- * Reads the ticks of a method with `@Interval`. An unnamed job gets a random name, so that the library can look the job up in the
- * scheduler's registry and see whether the application has deleted it.
+ * Creates the object that tells when a method with `@Interval` is due. An unnamed job gets a random name, so that the library can look the
+ * job up in the scheduler's registry and see whether the application has deleted it.
  */
 function intervalTickSource(scheduled: Method): TickSource {
   const { timeout } = (Reflect.getMetadata(INTERVAL, scheduled) ?? {}) as { readonly timeout?: unknown };
@@ -234,8 +244,9 @@ function intervalTickSource(scheduled: Method): TickSource {
 const MAX_TIMER_LAG_MS = 500;
 
 /**
- * Reads the ticks of a method with `@Cron`. The application can change a job's time with `setTime()`, so the ticks come from the running
- * job and not from the decorator. An unnamed job gets a random name, so that the library can find the job in the scheduler's registry.
+ * Creates the object that tells when a method with `@Cron` is due. The application can change a job's time with `setTime()`, so the times
+ * come from the running job and not from the decorator. An unnamed job gets a random name, so that the library can find the job in the
+ * scheduler's registry.
  */
 function cronTickSource(scheduled: Method): TickSource {
   const options = Reflect.getMetadata(CRON, scheduled) as CronOptions;
@@ -255,12 +266,13 @@ function cronTickSource(scheduled: Method): TickSource {
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
     if (fired === undefined) return 'manual';
-    // A job that has missed its next tick fires twice at once, with the same date. Mark the date as seen only after both calls.
+    // `seen` has the firings that have led to a call, and any further call counts as manual. But a job that has missed its next scheduled
+    // time fires twice at once, with the same date. So add the date to `seen` only after both calls.
     queueMicrotask(() => seen.add(fired.firing));
     return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
-  // With `waitForCompletion`, a job that fires while its method still runs doesn't call the method again. Mark that firing as seen, or the
-  // next manual call would be mistaken for a tick.
+  // With `waitForCompletion`, a job that fires while its method still runs doesn't call the method again. Mark that firing as handled, or
+  // the next manual `fireOnTick()` would be mistaken for it, and treated as a scheduled call.
   const callEnded = (): void => {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);

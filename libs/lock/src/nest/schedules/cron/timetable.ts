@@ -3,23 +3,24 @@ import type { Due } from '../../../core/features/jobs/tick.js';
 
 /** When a job is due. Times are milliseconds since 1970. */
 export interface Timetable {
-  /** The schedule as text, for messages and for the job's record. Two timetables with the same text have the same ticks. */
+  /** The schedule as text, for messages and for the job's record. Two jobs with the same text are due at the same times. */
   readonly text: string;
-  /** The first tick that this process fires after a time. Null if there is none. */
+  /** The first scheduled time at which this process fires the job after `time`. Null if there is none. */
   nextAfter(time: number): Due | null;
   /**
-   * The last tick that was due by `time`.
+   * The job's last scheduled time that is not after `time`.
    *
-   * @param first - any tick that was due by `time`, where the search begins
+   * @param first - any scheduled time that is not after `time`, where the search begins
    */
   latest(first: Due, time: number): Due;
-  /** The smallest gap between two ticks. */
+  /** The smallest gap between two scheduled times of the job, in milliseconds. */
   shortestSpan(): number;
 }
 
 /**
- * The ticks of `@Interval`. Each process starts its timer at its own startup, so the processes never fire at the same instant. Time is
- * therefore divided into slots of one period, and all firings within one slot count as the same tick.
+ * Tells when a job with `@Interval` is due. Each process starts its timer at its own startup, so the processes never fire at the same
+ * instant. Time is therefore divided into slots of one period, and all firings within one slot count as the same scheduled run (one tick),
+ * which only one process performs.
  */
 export class IntervalTimetable implements Timetable {
   readonly text: string;
@@ -30,7 +31,10 @@ export class IntervalTimetable implements Timetable {
     this.text = `every ${period} ms`;
   }
 
-  /** Records that this process fires at `time`, and returns the tick of that slot. */
+  /**
+   * Records that this process fires at `time`, and returns the time slot, one period long, that contains `time`. Only one process runs the
+   * job in each slot.
+   */
   fire(time: number): Due {
     this.firedAt = time;
     return this.dueAt(time);
@@ -41,7 +45,10 @@ export class IntervalTimetable implements Timetable {
     return this.dueAt(this.lastStep(this.firedAt, time) + this.period);
   }
 
-  /** A late run claims the current slot, because the claim of an earlier slot may have expired already. */
+  /**
+   * For catching up a missed run: returns the current time slot of the interval, and not the missed one. The lock that marks an earlier
+   * slot as done may have expired, so that slot could run twice.
+   */
   latest(first: Due, time: number): Due {
     return { ...this.dueAt(time), at: this.lastStep(first.at, time) };
   }

@@ -1,6 +1,6 @@
 /**
- * Logs one warning for a job's run that takes so long that it may hang. The warning has its own timer, and can't rely on the next tick,
- * because with `waitForCompletion` the scheduler doesn't call a job while its run lasts.
+ * Logs one warning for a job's run that takes so long that it may hang. The warning has its own timer, and can't wait for the job's next
+ * scheduled call, because with `waitForCompletion` the scheduler doesn't call a job while its run lasts.
  *
  * Every job with `@Cron` or `@Interval` gets the warning, even with `oncePerTick: false`.
  */
@@ -20,15 +20,17 @@ export interface JobRun {
 }
 
 /**
- * The time from which the job counts as overdue if this run is still going. Undefined if the job has no next tick. Also undefined with
- * `holdAtMost`, because that option ends the lock of a run that hangs.
+ * The time from which the job counts as overdue if this run is still going. Undefined if the job has no next scheduled time. Also undefined
+ * with `holdAtMost`, because that option ends the lock of a run that hangs.
  */
 export function overdueTimeOf({ tick, schedule, holdAtMost }: JobRun): number | undefined {
   const next = holdAtMost === undefined ? nextTickOf(schedule, tick) : null;
   return next === null ? undefined : next.at + OVERDUE_AFTER_MS;
 }
 
-/** Starts the timer for the warning. The caller must clear the timer when the run ends. */
+/**
+ * Starts the timer that logs a warning if a job's run takes so long that it may hang. The caller must clear the timer when the run ends.
+ */
 export function scheduleHangWarning(run: JobRun, overdueAt = overdueTimeOf(run)): NodeJS.Timeout | undefined {
   const startedAt = Date.now();
   const limit = overdueAt === undefined ? run.holdAtMost : overdueAt - startedAt;

@@ -9,10 +9,13 @@ import type { Due } from '../../../core/features/jobs/tick.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule-adapter.js';
 import { RecordedRun } from './recorded-run.js';
 
-/** How long a run waits for its start to be recorded. If it didn't wait, a crash in the method's first lines would leave no trace. */
+/**
+ * How long a job's method is delayed while the start of its run is written to the store. Without this wait, a crash in the method's first
+ * lines would leave no trace.
+ */
 const MAX_START_DELAY_MS = 250;
 
-/** The schedule text in the record of a job that has no scheduler, and that only a test fires with `fireTick`. */
+/** The schedule that is stored for a job which no scheduler has registered, and which only a test starts with the helper `fireTick`. */
 const NO_SCHEDULE = 'none';
 
 export interface RecordedJob {
@@ -27,10 +30,13 @@ export interface RecordedJob {
   siblings(): readonly string[];
 }
 
-/** Writes what this process does with one job to the job's record in the store. `features/jobs/stored-job.ts` describes the record. */
+/**
+ * Keeps one job's status record in the store up to date with this process's runs and schedule changes. The dashboard and the CLI show that
+ * record, and `features/jobs/stored-job.ts` describes it.
+ */
 export class JobRecorder {
   private readonly writer: RecordWriter;
-  /** The state of the schedule that this process has last written to the record. */
+  /** The state of the schedule that this process has last written to the job's status record in the store. */
   private lastRecorded:
     | { readonly kind: 'scheduled' | 'stopped' | 'disabled'; readonly text: string }
     | undefined;
@@ -49,8 +55,8 @@ export class JobRecorder {
   }
 
   /**
-   * Writes to the record if the application has changed, stopped or started the job since the last call. The scheduler has no event for
-   * such changes, so this method is polled.
+   * Updates the job's status record in the store if the application has changed, stopped or started the job since the last call. The
+   * scheduler has no event for such changes, so this method is polled.
    *
    * @returns whether the job has just begun to fire by its present schedule.
    */
@@ -70,7 +76,7 @@ export class JobRecorder {
   /**
    * Records the start of a run.
    *
-   * @param tick - undefined for a tick of `fireTick`, which says nothing about the schedule
+   * @param tick - the scheduled time of the run. Undefined if a test has started the run with `fireTick`, outside the schedule.
    */
   async begin(tick: number | undefined, overdueAt: number | undefined): Promise<RecordedRun> {
     const { label, ttl } = this.job;
@@ -87,7 +93,10 @@ export class JobRecorder {
     return run;
   }
 
-  /** Adds an event to the job's record. Resolves when the store has the event, or when the first attempt to write it has failed. */
+  /**
+   * Applies an event, such as the start of a run, to the job's status record in the store. Resolves when the store has the event, or when
+   * the first attempt to write it has failed.
+   */
   record(event: JobEventPayload): Promise<void> {
     const { label, strategy } = this.job;
     const job = { label, strategy, schedule: this.scheduleText };
@@ -100,20 +109,23 @@ export class JobRecorder {
     });
   }
 
-  /** The first future tick after the given tick. Null if the job will not fire again. */
+  /** The job's next scheduled time, after both now and the time `tick`. Null if the job will not fire again. */
   nextAfter(tick: number): Due | null {
     return nextTickOf(this.job.schedule(), tick);
   }
 
-  /** Reads the job's record, including this process's own events. Undefined if there is no record for the job's current schedule. */
+  /**
+   * Reads the job's status record from the store, with this process's own updates applied. Undefined if there is no record for the job's
+   * current schedule.
+   */
   async read(): Promise<StoredJob | undefined> {
     const { jobs } = await this.writer.read();
     return jobs.find(({ schedule }) => schedule === this.scheduleText);
   }
 
   /**
-   * Writes the pending events, and the outcomes of runs that are just ending. Resolves when that has succeeded or failed, or after a
-   * second.
+   * Writes the pending updates to the job's status record in the store, including the outcomes of runs that are just ending. Resolves when
+   * that has succeeded or failed, or after a second.
    */
   flush(): Promise<void> {
     const ends = [...this.runs].filter((run) => run.isEnding).map((run) => run.ended);
@@ -123,7 +135,7 @@ export class JobRecorder {
     );
   }
 
-  /** At shutdown, records the runs that are still going as `interrupted`, and writes the remaining events. */
+  /** At shutdown, records the runs that are still going as `interrupted`, and writes all pending updates to the store. */
   async close(): Promise<void> {
     for (const run of this.runs) if (!run.isEnding) void run.markInterrupted();
     await this.flush();
@@ -131,7 +143,8 @@ export class JobRecorder {
   }
 
   /**
-   * Deletes the record after the job's key has changed. Nothing would write to the old record again, so it would be reported as overdue.
+   * Deletes the job's status record from the store after the job's key has changed. Nothing would write to the old record again, so the job
+   * would be reported as overdue.
    */
   async deleteRecord(): Promise<void> {
     await this.writer.close();

@@ -1,6 +1,7 @@
 /**
- * Implements the option `catchUp`. If this process has not run a tick, a **review** finds out whether another process has. If none has, and
- * the tick is still within the `catchUp` window, this process runs the tick late.
+ * Implements the option `catchUp`, which runs a job late if no server ran it at its scheduled time (its tick). If this process has not run
+ * a tick, a **review** finds out whether another process has. If none has, and no more than `catchUp` has passed, this process runs the job
+ * now.
  */
 import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -11,10 +12,16 @@ import { isClaimed, type Due, type Tick } from '../../../core/features/jobs/tick
 import type { JobRecorder } from './job-recorder.js';
 import { isWithinClaimLifetime } from './tick-claims.js';
 
-/** How much time the process that has claimed a tick gets to write to the job's record, before this process reads the record. */
+/**
+ * After another process has won a scheduled run, this process waits this long before it reads the job's status record. That gives the
+ * winner time to write the run to the record.
+ */
 const RECORD_DELAY_MS = 500;
 
-/** The pause between two reviews of one tick starts at the minimum, and doubles up to the maximum. */
+/**
+ * The check whether a scheduled run was missed is repeated while its result is unclear. The delay between two checks starts at the minimum,
+ * and doubles up to the maximum.
+ */
 const MIN_PAUSE_MS = 250;
 const MAX_PAUSE_MS = 4_000;
 
@@ -22,15 +29,18 @@ export interface ReviewedJob {
   readonly strategy: LockStrategy;
   /** The job's keys, in the form in which the store locks them. */
   readonly keys: readonly string[];
-  /** In milliseconds. */
+  /** The option `catchUp`: by how many milliseconds a missed run may start late. */
   readonly catchUp: number;
   /** Returns false once the job's keys have changed, or the shutdown has begun. */
   isCurrent(): boolean;
-  /** Claims a tick and starts its run. Resolves to whether this process has got the claim. */
+  /**
+   * Starts a missed run late, unless another process is first. Resolves to whether this process got the lock that allows one run per
+   * scheduled time.
+   */
   runLate(due: Due): Promise<boolean>;
 }
 
-/** Checks whether one job's latest tick has run anywhere, and runs a missed tick late. */
+/** Checks whether any server has run a job for its latest scheduled time. If none has, this class runs the job late. */
 export class TickReview {
   private reviewTimer: NodeJS.Timeout | undefined;
   private skipTimer: NodeJS.Timeout | undefined;
@@ -41,7 +51,8 @@ export class TickReview {
   ) {}
 
   /**
-   * Reviews the latest tick after `delay`. While the result is unclear, the review is repeated, at most until the `catchUp` window ends.
+   * After `delay`, checks whether the job's latest scheduled run was missed, and if so, runs it late. While the result is unclear, the
+   * check is repeated, for at most the duration of the option `catchUp`.
    */
   start(delay = 0, endsAt = Date.now() + delay + this.job.catchUp): void {
     if (!this.job.isCurrent()) return;
@@ -54,7 +65,10 @@ export class TickReview {
     this.reviewTimer = setTimeout(() => void review(), delay).unref();
   }
 
-  /** Called when this process has skipped a tick because the claim was busy. Starts a review unless another process really has the tick. */
+  /**
+   * Called when this process has skipped a scheduled run, because the lock for that scheduled time was busy. Verifies that another process
+   * really has the run, and otherwise starts the check for a missed run.
+   */
   afterSkip(tick: Tick): void {
     if (this.skipTimer !== undefined) return;
     const check = async (): Promise<void> => {
@@ -65,11 +79,12 @@ export class TickReview {
     this.skipTimer = setTimeout(() => void check().catch(() => this.start()), RECORD_DELAY_MS).unref();
   }
 
-  /** For the test helper `fireTick`: whether the job would catch up a tick that was missed `late` milliseconds ago. */
+  /** For the test helper `fireTick`: whether the job would make up for a scheduled run that was missed `late` milliseconds ago. */
   async wouldCatchUp(late: number): Promise<boolean> {
     if (!this.isInWindow(late)) return false;
     const record = await this.recorder.read();
-    // A test without a scheduler has no record, because only the scheduler's jobs write one at startup. Such a job still catches up.
+    // In a test without a scheduler, the job has no status record in the store, because only scheduled jobs write one at startup. Such a
+    // job still makes up for a missed run.
     return record === undefined ? this.recorder.job.schedule() === undefined : record.stoppedAt === undefined;
   }
 
@@ -78,7 +93,10 @@ export class TickReview {
     clearTimeout(this.skipTimer);
   }
 
-  /** Reviews the latest tick once. Resolves to true if nothing is left to do, and to false if the review must be repeated. */
+  /**
+   * Checks once whether the job's latest scheduled run was missed, and if so, starts it. Resolves to true if nothing is left to do, and to
+   * false if the check must be repeated.
+   */
   private async review(): Promise<boolean> {
     const { job, recorder } = this;
     const record = job.isCurrent() ? await recorder.read() : undefined;
@@ -87,8 +105,9 @@ export class TickReview {
     if (!record || !first || !timetable) return true;
     const now = Date.now();
     if (first.at > now) {
-      // The recorded next tick is still to come. But each process starts an `@Interval` timer anew, and the process that would have fired
-      // then may be gone. If this process won't fire in that slot, review the tick once it is due.
+      // The next run that the store expects is still in the future, so nothing was missed yet. But each process starts its own `@Interval`
+      // timer, and the process that was to fire then may be gone. If this process's timer fires only in a later period, check again once
+      // the expected run is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, MAX_TIMER_MS));
       return true;
@@ -100,14 +119,17 @@ export class TickReview {
       isWithinClaimLifetime(due.tick) &&
       recorder.scheduleText === record.schedule;
     if (!isInTime()) return true;
-    // While the job's key is held, a late run would be skipped and would use up the tick. The holder may be a server that has just died, so
-    // try again later.
+    // Don't start the late run while the job's key is held: the run would be skipped, and no server could run that scheduled time again.
+    // The holder may be a server that has just died, so check again later.
     const states = await Promise.all(job.keys.map(async (key) => job.strategy.inspect?.(key)));
     if (states.some((state) => state?.held)) return false;
     return !isInTime() || job.runLate(due);
   }
 
-  /** Asks the store whether any process has claimed the tick, and if so, writes that to the job's record. Resolves to whether one has. */
+  /**
+   * Asks the store whether any process has taken the lock for this scheduled time, and so has run the job. If one has, that is written to
+   * the job's status record. Resolves to whether one has.
+   */
   private async recordIfClaimed(tick: Tick): Promise<boolean> {
     if (!(await isClaimed(this.job.strategy, this.recorder.job.key, tick))) return false;
     await this.recorder.record({ kind: 'claimed elsewhere', tick: tick.at });

@@ -7,20 +7,26 @@ import type { StoredRun } from '../../../core/features/jobs/stored-job.js';
 import type { Due } from '../../../core/features/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-call-observer.js';
 
-/** The lowest `ttl` for a run's heartbeat. With a shorter `ttl`, a process that is merely busy would look dead in the job's record. */
+/**
+ * A running job regularly writes a heartbeat to the store, and counts as dead if none arrives for one `ttl`. This is the lowest `ttl` for
+ * that purpose. With a shorter one, a process that is merely busy would look dead.
+ */
 const MIN_TTL_MS = 1_000;
 
-/** What a run needs of its job in order to write to the job's record. */
+/** What one run needs in order to write its state to the job's status record in the store. */
 export interface RunRecorder {
   readonly label: string;
   readonly ttl: number;
-  /** The job's next tick, or null if there is none. Undefined for a run of `fireTick`, which says nothing about the schedule. */
+  /**
+   * The job's next scheduled time, or null if there is none. Undefined if a test has started the run with `fireTick`, outside the schedule.
+   */
   next(): Due | null | undefined;
   record(event: JobEventPayload): Promise<void>;
 }
 
 /**
- * Follows the run of one claimed tick, and writes its state to the job's record. While the run lasts, a heartbeat repeats `running`.
+ * Follows one scheduled run of a job, and writes its state to the job's status record in the store. While the run lasts, a heartbeat
+ * repeats `running`.
  *
  *     begin ──► running ──┬─ the key is held ──► skipped
  *               (with a   ├─ the call ends ────► succeeded, failed
@@ -28,7 +34,7 @@ export interface RunRecorder {
  */
 export class RecordedRun implements CallWatcher {
   readonly label: string;
-  /** Resolves when the run has ended, and its outcome has been handed to the job's record. */
+  /** Resolves when the run has ended, and its outcome has been queued for writing to the store. */
   readonly ended: Promise<void>;
   retriesAfter: CallWatcher['retriesAfter'];
   private markEnded!: () => void;

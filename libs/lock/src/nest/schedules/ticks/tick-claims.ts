@@ -1,6 +1,7 @@
 /**
- * Claims a tick, so that only one server runs it. A claim is the lock `@tick:<at>-<until>:<key>`, which is taken with a long `holdAtLeast`
- * and released at once. The format of this key must not change, because servers with different releases run side by side.
+ * Makes sure that only one server runs a job for each scheduled time (each tick): that server claims the tick. A claim is the lock
+ * `@tick:<at>-<until>:<key>`, which is taken with a long `holdAtLeast` and released at once. The format of this key must not change,
+ * because servers with different releases run side by side.
  *
  *     try ──granted──► run
  *      │ ▲──── pause ◄──┬── unavailable
@@ -22,23 +23,26 @@ import { LockBusyError, LockLostError, LockUnavailableError } from '../../../con
 import { releaseLease, type LockRequest, type LockStrategy } from '../../../contracts/lock-strategy.js';
 import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../../core/features/jobs/tick.js';
 
-/** For how long a process retries a claim. A suspended serverless database needs seconds to wake up. */
+/**
+ * Before a scheduled run, a process takes a lock for that scheduled time. This is for how long the process retries if the store is down. A
+ * suspended serverless database needs seconds to wake up.
+ */
 const MAX_RETRY_MS = 60_000;
 
-/** The pause between two tries starts at the minimum, and doubles up to the maximum. */
+/** The delay between two attempts to take the lock for a scheduled run starts at the minimum, and doubles up to the maximum. */
 const MIN_PAUSE_MS = 100;
 const MAX_PAUSE_MS = 1_000;
 
 /**
- * Tracks the claims that are in progress. The shutdown waits for them, because once this server has claimed a tick, no other server will
- * run that tick.
+ * Tracks this server's pending attempts to claim a scheduled run, which means to take the lock for that scheduled time. The shutdown waits
+ * for these attempts, because once this server has that lock, no other server will perform the run.
  */
 export class PendingClaims {
   private readonly closing = new AbortController();
   private readonly pending = new Set<Promise<unknown>>();
 
   constructor() {
-    // Every claim that pauses before a retry adds an abort listener, and Node would warn of a leak above ten listeners.
+    // Every job that sleeps before a retry adds an abort listener to the signal, and Node would warn of a leak above ten listeners.
     setMaxListeners(0, this.signal);
   }
 
@@ -59,7 +63,8 @@ export class PendingClaims {
   }
 
   /**
-   * Stops new claims and all retries. Resolves when the pending claims have settled, and the methods of granted claims have been called.
+   * At shutdown, stops this server from taking further scheduled runs, and ends all retries. Resolves when the pending attempts have
+   * settled, and each job whose attempt has succeeded has been called.
    */
   async close(): Promise<void> {
     this.closing.abort();
@@ -69,21 +74,22 @@ export class PendingClaims {
   }
 }
 
-/** The parameters with which one process claims one tick. */
+/** What a process needs in order to claim a scheduled run of a job, which means to take the lock for that scheduled time (the tick). */
 export interface ClaimRequest {
   readonly strategy: LockStrategy;
   /** The job's keys, joined into one string. */
   readonly key: string;
   readonly tick: Tick;
   readonly ttl: number;
-  /** If this is absent, the claim is tried only once. */
+  /** Decides when a failed attempt to take the lock is repeated. If this is absent, there is only one attempt. */
   readonly retries?: TickRetries | undefined;
   /** Whether to try again while the store is unavailable. */
   readonly waitsForStore: boolean;
 }
 
 /**
- * Paces and limits the retries of one process for one tick. The retries of the claim and then those of the job's key share one deadline.
+ * Paces and limits one process's retries for one scheduled run of a job. The run needs two locks: first one for its scheduled time, and
+ * then the job's own key. The retries for both share one deadline.
  */
 export class TickRetries {
   private readonly endsAt = performance.now() + MAX_RETRY_MS;
@@ -95,12 +101,12 @@ export class TickRetries {
     private readonly signal: AbortSignal,
   ) {}
 
-  /** Pauses before the next try. Resolves to whether that try may begin. */
+  /** Sleeps before the next attempt. Resolves to whether that attempt may still begin. */
   async next(): Promise<boolean> {
     if (!this.mayTryIn(this.delay)) return false;
     await pause(this.delay, this.signal);
     this.delay = Math.min(2 * this.delay, MAX_PAUSE_MS);
-    // Check again, because the process may have been suspended for longer than the pause.
+    // Check the deadline again, because the process may have been suspended, and have slept for longer than planned.
     return this.mayTryIn(0);
   }
 
@@ -111,25 +117,32 @@ export class TickRetries {
   }
 }
 
-/** Whether the store has rejected a lock because it has just restarted. Such an error doesn't show that another server has the tick. */
+/**
+ * Whether the store has rejected a lock because it has just restarted. Such an error doesn't show that another server is running the job.
+ */
 export function isGracePeriod(lockError: unknown): boolean {
   return lockError instanceof LockBusyError && lockError.isGracePeriod === true;
 }
 
-/** For how many milliseconds a tick stays claimed. */
+/**
+ * For how many milliseconds the lock for one scheduled time is kept: until the next scheduled time, plus a margin for servers whose clocks
+ * are behind.
+ */
 function claimDuration({ at, until }: Tick): number {
   return Math.min(until - at + MAX_CLOCK_ERROR_MS, MAX_TIMER_MS);
 }
 
 /**
- * Whether a claim that was made on time would not have expired yet. After that expiry, a free claim doesn't prove that the tick never ran.
+ * Whether the lock that marks a scheduled time as taken would still exist, if a server had run the job on time. Once that lock may have
+ * expired, its absence doesn't prove that the run was missed.
  */
 export function isWithinClaimLifetime(tick: Tick): boolean {
   return Date.now() < tick.at + claimDuration(tick);
 }
 
 /**
- * Claims a tick in the store. Resolves to true if this process has got the tick, and to false if the claim is taken.
+ * Takes the lock for one scheduled time of a job, which the store grants only once. Resolves to true if this process got the lock and must
+ * run the job, and to false if the lock is taken.
  *
  * @throws {LockUnavailableError} the store did not respond to the last try.
  * @throws {LockBusyError} the store was still in its grace period after a restart at the last try.
@@ -143,8 +156,9 @@ export async function claimTick({
   waitsForStore,
 }: ClaimRequest): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  // After a try without a response, a busy claim may be this process's own try, which expires within one `ttl`. This is the time until
-  // which a busy claim is retried for that reason. It is undefined while the store is unavailable.
+  // Normally a busy lock means that another server runs the job. But an attempt that got no response may have reached the store, and then
+  // keeps the lock busy for up to one `ttl`. After such an attempt, a busy lock is retried until this time. The value is undefined while
+  // the store is unavailable.
   let retryBusyUntil: number | undefined = -Infinity;
 
   for (;;) {
@@ -164,14 +178,17 @@ export async function claimTick({
   }
 }
 
-/** Tries the claim once. Resolves to undefined on success, or to an error that a retry might not get. Rejects with any other error. */
+/**
+ * Tries once to take the lock for a scheduled time. Resolves to undefined on success, and to the error if the lock is busy or the store is
+ * unavailable, because a retry may help then. Rejects with any other error.
+ */
 async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<Error | undefined> {
   try {
     const lease = await strategy.acquire(request);
     try {
       await lease.transaction?.commit();
     } finally {
-      // A failed release is harmless, because the claim is in the store already.
+      // A failed release is harmless, because the store has already marked the scheduled time as taken.
       await releaseLease(lease, true).catch(() => undefined);
     }
     return undefined;

@@ -1,6 +1,7 @@
 /**
- * Detects two jobs that would take each other's ticks, so that only one of the two would run. Two jobs collide if they fire at the same
- * time, will also fire next at the same time, and are **rivals**. Jobs are rivals in two cases:
+ * Detects two jobs that compete for the same scheduled time (tick), so that only one of the two would run. Before it runs, a job takes a
+ * **claim**: a lock that is named after the job's key and that time. Two jobs collide if they fire at the same time, will also fire next at
+ * the same time, and are **rivals**. Jobs are rivals in two cases:
  *
  * - The jobs have the same key. Both then request the same claim, so a `waitTime` doesn't help.
  * - The jobs share a lock, and one of them doesn't wait for that lock. A claim uses the key as it was typed, so `job:A` and `job:a` each
@@ -16,7 +17,10 @@ import type { Due, Tick } from '../../../core/features/jobs/tick.js';
 import { labelOf } from '../../../core/decorators/method-wrapping.js';
 import { nextTickOf, type Schedule } from '../cron/nest-schedule-adapter.js';
 
-/** How many steps the check looks ahead in two schedules. Eight steps cover a week of daily ticks, and each step costs milliseconds. */
+/**
+ * How many upcoming scheduled times the startup compares, to find two jobs that fire at the same time. Eight cover a week of a daily job,
+ * and each comparison costs milliseconds.
+ */
 const MAX_LOOKAHEAD_STEPS = 8;
 
 interface Method {
@@ -24,10 +28,10 @@ interface Method {
   readonly propertyKey: string | symbol;
 }
 
-/** A job, with the key and the strategy by which the job claims its ticks. */
+/** A scheduled job, with the key and the strategy of the lock that lets only one server run each of its scheduled times. */
 export interface Claimant {
   readonly method: Method;
-  /** The job's keys joined into one string, as they appear in its claims. */
+  /** The job's keys joined into one string, as they appear in the name of the lock for each scheduled time. */
   readonly key: string;
   /** The job's keys, in the form in which the store locks them. */
   readonly locks: readonly string[];
@@ -41,7 +45,7 @@ interface ScheduledJob {
   claimant(): Claimant | undefined;
 }
 
-/** @throws {LockConfigurationError} two rival jobs are scheduled for the same tick. */
+/** @throws {LockConfigurationError} two jobs need the same lock at the same scheduled time, so that only one of them would run. */
 export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
   const jobs = all.flatMap((job) => {
     const { schedule } = job;
@@ -58,11 +62,14 @@ export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
   }
 }
 
-/** Remembers the last tick of each job, to detect at run time the collisions that the startup couldn't foresee. */
+/**
+ * Remembers when each job has last fired, to detect two jobs that need the same lock at the same scheduled time. The startup checks that
+ * too, but can't foresee a later `setTime()`.
+ */
 export class TickCollisionDetector {
   private readonly lastFired = new Map<Method, Claimant & { readonly tick: Tick }>();
 
-  /** @throws {LockConfigurationError} a rival job has just fired the same tick. */
+  /** @throws {LockConfigurationError} another job that needs the same lock has just fired for the same scheduled time. */
   recordFiring(job: Claimant, tick: Tick): void {
     for (const other of this.lastFired.values())
       if (areRivals(other, job) && isDeepStrictEqual(other.tick, tick)) throw collisionErrorOf(other, job);
@@ -111,8 +118,8 @@ function willShareTick(one: Schedule, other: Schedule): boolean {
 const nextTickCache = new WeakMap<Schedule, readonly { readonly after: number; readonly next: Due }[]>();
 
 /**
- * The next tick of a schedule, with a cache. Each job is compared with all other jobs of its key, so without the cache twenty nightly jobs
- * would delay the startup by seconds.
+ * Returns a job's next scheduled time after `after`, and caches it. Each job is compared with all other jobs of its key, so without the
+ * cache twenty nightly jobs would delay the startup by seconds.
  */
 function tickAfter(schedule: Schedule, after: number): Due | null {
   const known = nextTickCache.get(schedule) ?? [];

@@ -1,7 +1,8 @@
 /**
- * Runs one scheduled job once per tick across all servers. Every server's scheduler fires each tick, so the job first claims the tick in
- * the store, and calls its method only if it gets the claim. If the job's strategy keeps records, `job-recorder.ts` writes the job's
- * record, and `missed-tick-catch-up.ts` runs missed ticks late.
+ * Runs a scheduled job on only one server for each scheduled time (each tick). Every server's scheduler fires at that time, so the job
+ * first claims the tick: it takes a lock that is named after the time. The job calls its method only if it gets that lock. If the job's
+ * strategy can store job records, `job-recorder.ts` writes the job's status to the store, and `missed-tick-catch-up.ts` starts missed runs
+ * late.
  */
 import type { ModulesContainer } from '@nestjs/core';
 import type { OwnJob } from '../../../contracts/job-record.js';
@@ -51,21 +52,21 @@ export interface JobParts {
 export interface JobMethod extends LockedMethod {
   readonly instance: object;
   readonly key: MethodKey;
-  /** In milliseconds. */
+  /** The option `catchUp`: by how many milliseconds a missed run may start late. */
   readonly catchUp: number | undefined;
   /** The lock of `@ExclusiveJob` itself. It is not the lowest lock if the method has another lock decorator below `@ExclusiveJob`. */
   readonly jobLock: LockedMethod;
 }
 
-/** A tick that a test fires with `fireTick`. Such a tick is not part of the job's schedule. */
+/** A scheduled time that a test simulates with the helper `fireTick`. It is not part of the job's real schedule. */
 export interface TestTick extends Tick {
   readonly isTest: true;
-  /** Simulates a missed tick: no server was up when the tick was due, and the servers notice that this many milliseconds later. */
+  /** Simulates a missed run: no server was up when the run was due, and the servers notice that this many milliseconds later. */
   readonly late?: number;
 }
 
 /**
- * A job's current keys, and everything that depends on them. A key function may return other keys later, and the target is then replaced.
+ * A job's current keys, and everything that depends on them. A key function may return other keys later, and this object is then replaced.
  */
 interface Target {
   /** The keys, joined into one string. */
@@ -75,18 +76,24 @@ interface Target {
   readonly locks: readonly string[];
   readonly event: LockEvent;
   readonly strategy: LockStrategy;
-  /** Absent if the strategy keeps no records. */
+  /** Writes the job's runs to its status record in the store. Absent if the strategy can't store such records. */
   readonly recorder?: JobRecorder;
-  /** Absent without `catchUp`. */
+  /** Looks for a missed run, and starts it late. Absent if the job has no option `catchUp`. */
   readonly review?: TickReview;
 }
 
-/** If a job's ticks are at least this far apart, the job logs a warning whenever it skips a tick because its key is held. */
+/**
+ * A job that runs at most this often logs a warning when it skips a run because its key is held. A more frequent job usually skips on
+ * purpose.
+ */
 const MIN_RARE_SPAN_MS = 3_600_000;
 
 const SKIP_WARNING_INTERVAL_MS = 60_000;
 
-/** Empty callbacks for a run whose strategy keeps no records. The observer of such a run only decides whether to retry a busy key. */
+/**
+ * Empty callbacks for watching a run whose strategy can't store job records. Such a run is watched only to decide whether to retry a busy
+ * key.
+ */
 const UNRECORDED = { called: (): void => undefined, entered: (): void => undefined };
 
 export class TickJob {
@@ -94,8 +101,8 @@ export class TickJob {
   private hasStarted = false;
   private readonly skipWarnings = new LogThrottle(SKIP_WARNING_INTERVAL_MS);
   /**
-   * The ticks that run without a claim, because the store was down and the job has `whenUnavailable: 'run'`. Other servers may run them
-   * too.
+   * The scheduled times for which this process runs the job without the lock that allows one run per time, because the store was down and
+   * the job has `whenUnavailable: 'run'`. Other servers may run the job for those times too.
    */
   private readonly unclaimed = new WeakSet<Tick>();
 
@@ -107,15 +114,15 @@ export class TickJob {
     private readonly collisionDetector: TickCollisionDetector,
   ) {}
 
-  /** The lock options that apply to the job's claims and to its record. */
+  /** The options for the lock that the job takes for each scheduled time, and for the job's status record in the store. */
   get options(): ResolvedLockOptions {
     return this.optionsFor(this.firstKey);
   }
 
   /**
-   * A method may have a second lock decorator below `@ExclusiveJob`, with another strategy. Ticks are normally claimed with the strategy of
-   * the lowest decorator. The strategy of `@ExclusiveJob` is used only if the lowest one locks within a single process. All servers must
-   * choose alike, or each of them would run the tick.
+   * Whether the lock for each scheduled time uses the strategy of `@ExclusiveJob`, and not that of a second lock decorator below it on the
+   * same method. Normally the lowest decorator decides. `@ExclusiveJob` decides only if the lowest one locks within a single process, and
+   * `@ExclusiveJob` doesn't. All servers must choose alike, or each of them would run the job.
    */
   private claimsByUpperLock(key: string): boolean {
     const {
@@ -127,12 +134,14 @@ export class TickJob {
     return isLocal(method) && !isLocal(method.jobLock);
   }
 
-  /** Undefined if no scheduler has registered the job. */
+  /** The job's current schedule. Undefined if no scheduler has registered the job. */
   get schedule(): Schedule | undefined {
     return scheduleOf(this.app.modules, this.method.instance, this.method.propertyKey);
   }
 
-  /** What the dashboard shows of the job until the job has a record. Undefined if no scheduler has registered the job. */
+  /**
+   * What the dashboard shows of the job until the store has a status record for the job. Undefined if no scheduler has registered the job.
+   */
   get summary(): OwnJob | undefined {
     const { target, schedule } = this;
     if (target === undefined || schedule === undefined) return undefined;
@@ -151,7 +160,7 @@ export class TickJob {
     return { strategy, keepsRecords: jobStoreOf(strategies.get(strategy)) !== undefined };
   }
 
-  /** Resolves the job's current keys. Returns undefined if that throws, because the next tick will report the error. */
+  /** Resolves the job's current keys. Returns undefined if that throws, because the next scheduled run will report the error. */
   tryTarget(): Target | undefined {
     try {
       return this.targetOf(this.method.key.resolve(this.method.instance, []));
@@ -160,7 +169,10 @@ export class TickJob {
     }
   }
 
-  /** Describes the job for the collision check. Undefined if the job's keys can't be resolved yet. */
+  /**
+   * Describes the job for the check that no two jobs need the same lock at the same scheduled time. Undefined if the job's keys can't be
+   * resolved yet.
+   */
   claimant(): Claimant | undefined {
     const target = this.tryTarget();
     return target && this.claimantOf(target);
@@ -172,7 +184,7 @@ export class TickJob {
     this.pollSchedule();
   }
 
-  /** Records any change of the job's schedule. If the job has just begun to fire on a new schedule, this also looks for a missed tick. */
+  /** Records any change of the job's schedule. If the job has just begun to fire on a new schedule, this also looks for a missed run. */
   pollSchedule(): void {
     if (!this.hasStarted || this.app.claims.isClosed) return;
     if (!this.target?.recorder?.recordScheduleChange()) return;
@@ -181,18 +193,19 @@ export class TickJob {
   }
 
   /**
-   * Calls the method if this process gets the tick.
+   * Called when the scheduler fires the job. Calls the job's method if this process is the first to take the lock for this scheduled time.
    *
    * If this rejects, `@nestjs/schedule` logs the error. A direct call of the method, or one by `fireOnTick()`, doesn't come here: such a
-   * call takes the lock, but claims no tick and isn't recorded.
+   * call takes only the job's own lock, and isn't written to the job's status record.
    */
   async fire(tick: Tick | TestTick, args: readonly unknown[], call: () => unknown): Promise<void> {
     const target = this.targetOf(this.keysOfTick(args));
-    // The application is shutting down. Leave the tick unclaimed, so that another server can run it.
+    // The application is shutting down. Don't take the lock for this scheduled time, so that another server can run the job.
     if (this.app.claims.isClosed) return;
     if (target === undefined) return void (await call());
     this.pollSchedule();
-    // A test can simulate a missed tick with `fireTick`. That tick runs only if `catchUp` allows it, and the job wasn't stopped.
+    // A test can simulate a missed run with `fireTick`. The job then runs only if its option `catchUp` allows that delay, and the job
+    // wasn't stopped.
     if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
       return;
     this.collisionDetector.recordFiring(this.claimantOf(target), tick);
@@ -204,12 +217,12 @@ export class TickJob {
     }
   }
 
-  /** Resolves when this process's pending events are written to the job's record, or after a second at the latest. */
+  /** Resolves when this process's pending updates are written to the job's status record in the store, or after a second at the latest. */
   async flush(): Promise<void> {
     await this.target?.recorder?.flush();
   }
 
-  /** At shutdown, stops catching up, and writes the remaining events to the job's record. */
+  /** At shutdown, stops looking for missed runs, and writes the pending updates to the job's status record in the store. */
   async close(): Promise<void> {
     this.target?.review?.stop();
     await this.target?.recorder?.close();
@@ -232,16 +245,17 @@ export class TickJob {
     const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
     const options = resolveLockOptions(chosen.options, app.defaults);
     if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
-    // `catchUp` relies on every run having a claim. So the claim is optional only if both locks have `whenUnavailable: 'run'`.
+    // `catchUp` finds a missed run by the absence of the lock for its scheduled time, so a run without that lock would be repeated. Allow
+    // such a run while the store is down only if both lock decorators of the method have `whenUnavailable: 'run'`.
     return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
   }
 
   /**
-   * The keys by which a tick is claimed.
+   * The keys from which the lock for one scheduled time gets its name. These are normally the job's own keys.
    *
-   * The key may not be resolvable yet, because a decorator above the lock supplies the arguments, for example once for each tenant. The
-   * tick is then claimed by the key's template. If such a job has `holdAtLeast`, the tick is not claimed at all: `holdAtLeast` already
-   * keeps other servers out of each key, and the servers may have different tenants.
+   * The keys may not be resolvable yet, because a decorator above the lock supplies the arguments, for example once for each tenant. The
+   * key's template is used then. If such a job has `holdAtLeast`, the result is empty, and no lock is taken for the scheduled time:
+   * `holdAtLeast` already keeps other servers out of each key, and the servers may have different tenants.
    */
   private keysOfTick(args: readonly unknown[]): readonly string[] {
     const { instance, key, label, catchUp, jobLock } = this.method;
@@ -256,8 +270,9 @@ export class TickJob {
 
   private targetOf(typed: readonly string[]): Target | undefined {
     const { key: methodKey, options, jobLock } = this.method;
-    // Claims and records are stored data, so the form of their key must not change. They use the key as it was typed. The key is normalized
-    // only if its template has a placeholder, and the decorator itself has `normalize: true`.
+    // The job's status record and its locks for scheduled times are stored under this key, so the key's form must not change between
+    // releases. The key is used as it was typed. It is normalized only if its template has a placeholder, and the decorator itself has
+    // `normalize: true`.
     const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
     const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
     const keys = [...new Set(given)].sort();
@@ -304,7 +319,7 @@ export class TickJob {
     return target;
   }
 
-  /** Resolves to whether this process runs the tick. */
+  /** Competes with the other servers for the lock of this scheduled time. Resolves to whether this process must run the job. */
   private async claimOnTime(target: Target, tick: Tick | TestTick, retries: TickRetries): Promise<boolean> {
     const { events, runtime } = this.app;
     const { event } = target;
@@ -341,7 +356,8 @@ export class TickJob {
   }
 
   /**
-   * Waits for the claim, and runs the method if the claim was granted. A shutdown that begins meanwhile waits until the method is called.
+   * Waits until `claiming` tells whether this process has won the scheduled run, and if so, calls the job's method. A shutdown that begins
+   * meanwhile waits until the method has been called.
    */
   private async claimAndRun(
     target: Target,
@@ -357,10 +373,12 @@ export class TickJob {
         options: { holdAtMost },
         schedule,
       } = this;
-      // A tick of `fireTick` is not part of the schedule, so the record shows the time of that call as the run's `tick`.
+      // A run that a test starts with `fireTick` has no real scheduled time. The job's status record then shows the current time as the
+      // run's `tick`.
       const timed = 'isTest' in tick ? undefined : { label, tick: tick.at, schedule, holdAtMost };
       const overdueAt = timed && overdueTimeOf(timed);
-      // If the job's record was deleted, this creates the record again, just as a server's startup does.
+      // Write the start of the run to the job's status record in the store. If that record was deleted, this creates it again, just as a
+      // server's startup does.
       const run = await target.recorder?.begin(timed?.tick, overdueAt);
       return async () => {
         const warning = timed && scheduleHangWarning(timed, overdueAt);
@@ -380,8 +398,9 @@ export class TickJob {
   }
 
   /**
-   * Called when the tick is claimed, but the job's own key couldn't be acquired. Resolves to whether to try again. That is the case if the
-   * key is in a grace period, for example because it lives on another node of a Redis Cluster than the claim, and that node has restarted.
+   * Called when this process has won a scheduled run, but couldn't acquire the job's own key. Resolves to whether to try again, which it
+   * does if the store keeps the key closed for a grace period after a restart. For example, the key may live on a node of a Redis Cluster
+   * that has restarted, while the lock for the scheduled time lives on another node.
    */
   private async shouldRetryAcquire(
     lockError: unknown,
@@ -399,11 +418,11 @@ export class TickJob {
   }
 
   /**
-   * Warns that this server has claimed a tick but skips it, because the job's key is held. No other server will run that tick, and the tick
-   * is not run later, even with `waitForCompletion`.
+   * Warns that this server has won a scheduled run but skips it, because the job's key is held. No other server will perform that run, and
+   * it is not made up for later, even with `waitForCompletion`.
    *
    * A frequent job normally doesn't warn, because it skips on purpose: its previous run is still going, or it makes way for rarer work. It
-   * does warn if another job with the same key is at least as frequent, because that job can take away every tick.
+   * does warn if another job with the same key is at least as frequent, because that job can hold the key at every scheduled time.
    */
   private warnOfSkip({ locks, strategy }: Target, tick: Tick, { key }: LockBusyError): void {
     const isRival = (job: TickJob): boolean => {
@@ -433,8 +452,8 @@ export class TickJob {
   }
 
   /**
-   * Claims a missed tick and starts its run. Resolves to whether this process got the claim. An error of the run is logged, as the
-   * scheduler would do.
+   * Takes the lock for a scheduled time that was missed, and starts the job late. Resolves to whether this process got that lock. An error
+   * of the run is logged, as the scheduler would do.
    */
   private async runLate(target: Target, { at, tick }: Due): Promise<boolean> {
     const { instance, propertyKey, label } = this.method;
@@ -444,7 +463,8 @@ export class TickJob {
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
     const claiming = this.claim(target, tick);
-    // The process may have been suspended since the review. If an earlier claim could have expired by now, the tick may have run already.
+    // The process may have been suspended since it found the run missing. Meanwhile another server may have run the job, and its lock for
+    // that scheduled time may have expired. So run the job only if such a lock would still exist.
     const isOwn = claiming.then(
       (isGranted) => isGranted && isWithinClaimLifetime(tick),
       () => false,
@@ -461,7 +481,7 @@ function missingCatchUpKeyError(label: string, cause: unknown): LockKeyError {
   );
 }
 
-/** The milliseconds from a tick to the next one. Infinity for a job that runs only once. */
+/** The milliseconds from one scheduled time of a job to the next. Infinity for a job that runs only once. */
 function spanOf({ at, until }: Tick): number {
   return until - at || Infinity;
 }
