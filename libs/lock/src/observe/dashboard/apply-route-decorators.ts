@@ -77,7 +77,8 @@ function apply(decorator: PageDecorator, controller: Type, handlers: readonly Ha
       prototype[handler.name],
     ];
     if (values.some((value) => value !== handler)) throw new Error('it replaces a handler');
-    // Take the enhancers that the decorator has added to the class off the handler again, or they would run twice.
+    // The decorator has added its guards, interceptors or pipes to both the class and the handler. Remove them from the handler, or Nest
+    // would run them twice.
     onClass.forEach((key, place) => Reflect.defineMetadata(key, before[place], handler));
   }
 }

@@ -2,7 +2,7 @@ import { Inject, Module, type NestModule, type OnModuleInit } from '@nestjs/comm
 import { HttpAdapterHost } from '@nestjs/core';
 import { DASHBOARD_SETTINGS, type DashboardSettings } from './lock-dashboard.controller.js';
 
-/** The part of Fastify that the redirect needs. */
+/** The methods of Fastify that are needed to redirect the dashboard's URL with a trailing slash. */
 interface Fastify {
   addHook(name: 'onRoute', hook: (route: { readonly url: string }) => void): unknown;
   get(url: string, handler: (request: unknown, reply: Reply) => void): unknown;
@@ -33,7 +33,10 @@ export class TrailingSlashModule implements NestModule, OnModuleInit {
     this.segments = path.split('/').filter(Boolean);
   }
 
-  /** Nest calls this before it adds the routes. */
+  /**
+   * Starts to collect the dashboard's full URLs, with all prefixes, as Fastify registers them. Nest calls `configure` before it adds the
+   * routes.
+   */
   configure(): void {
     const ending = `/${this.segments.join('/')}/${SCRIPT}`;
     this.fastify?.addHook('onRoute', ({ url }) => {
@@ -48,7 +51,7 @@ export class TrailingSlashModule implements NestModule, OnModuleInit {
       try {
         this.fastify?.get(folder, (_, reply) => void reply.code(302).header('location', location).send());
       } catch (error) {
-        // Fastify has the route already, as with `ignoreTrailingSlash`.
+        // Ignore the error if Fastify already has a route for the URL with the slash, as it does with `ignoreTrailingSlash`.
         if (!/already declared/.test(String(error))) throw error;
       }
     }

@@ -1,6 +1,6 @@
 /**
  * Collects what all processes and the store know about the locks of one strategy. The dashboard, the CLI and `LockService.list()` are all
- * built on such a cluster snapshot. A snapshot also says what it may have missed, so that nobody reports an all-clear by mistake.
+ * built on such a cluster snapshot. A snapshot also says what it may have missed, so that nobody reports "Nothing is stuck" by mistake.
  */
 import { strategyNameOf } from '../../contracts/internal/factory-metadata.js';
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
@@ -54,35 +54,43 @@ export interface ClusterSnapshot {
   readonly processes: number;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures: number;
-  /** How far the history of the oldest process goes back. */
+  /** How many milliseconds of call history the longest-running process has. */
   readonly age: number;
   /** True if other processes share the locks, but the strategy can't query those processes. */
   readonly isAlone: boolean;
   readonly coverage?: Coverage;
   /** The processes that have responded, by their names in the store. A process has one such name for each strategy. */
   readonly answered: ReadonlyMap<string, ListedProcess>;
-  /** Which locks are missing, and why. */
+  /** A text for the user that says which locks may be missing from the snapshot, and why. */
   readonly limitation?: string;
   /** The part of `limitation` that says why this snapshot may have missed a stuck lock. */
   readonly gap?: string;
   readonly templates: ReadonlyMap<string, TemplateStats>;
-  /** The keys that matter to the request. With a search, these are the keys that match. */
+  /** The keys that the request has selected, such as those that may be in trouble. With a search, these are the keys that match. */
   readonly candidates: ReadonlySet<string>;
-  /** The views of the requested keys, and of the other keys that their holders and waiters hold or wait for. */
+  /**
+   * The merged state of each requested lock, by key. It also includes the other locks that the holders wait for, or that the waiters hold.
+   */
   readonly views: ReadonlyMap<string, LockView>;
-  /** How many keys matter to the request, but have no view. */
+  /** How many further keys the request has selected, whose details were not loaded into `views`. */
   readonly more: number;
-  /** The oldest other locks that are held for over 30 seconds, as their holders report them. */
+  /**
+   * The locks that have been held for over 30 seconds and are not in `views`, the oldest first. They have only the data that their holders'
+   * processes report.
+   */
   readonly longHolds: readonly LockView[];
   readonly moreLongHolds: number;
 }
 
 export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
-  /** A key to report in any case, together with other keys of its template. */
+  /**
+   * A single key whose details are wanted, whether or not it is in trouble. Other keys of its key template are reported with it, for
+   * comparison.
+   */
   readonly key?: string;
-  /** The maximum number of `longHolds` in the snapshot. */
+  /** How many of the locks that have been held for over 30 seconds the snapshot lists in `longHolds`. */
   readonly oldest?: number;
-  /** The maximum number of keys that are checked in order to find the worst ones. */
+  /** The maximum number of keys that are checked for trouble, in order to find the most serious cases. */
   readonly checked?: number;
   /** The names of the application's other strategies. */
   readonly otherStrategies?: readonly string[];
@@ -90,24 +98,32 @@ export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
   readonly listTimeout?: number;
 }
 
-/** The maximum number of keys that are looked up in the store in one round. */
+/** The maximum number of keys that a snapshot looks up in the store in one batch. */
 const MAX_INSPECTED = 100;
 /**
- * Within one round, the maximum number of keys that are not among the worst, but of which only the store can tell that they aren't stuck.
+ * Some keys may be stuck or free, and only a lookup in the store can tell. This is the maximum number of such keys whose details one
+ * snapshot loads, in addition to the keys with the most serious trouble.
  */
 const MAX_UNCLEAR = 40;
-/** The maximum number of brief key reports from all processes together. Redis closes a connection that has 32 MB of unread messages. */
+/**
+ * The maximum number of short reports, one per key and process, that one query may request from all processes together. The reports arrive
+ * through Redis, which closes a connection that has 32 MB of unread messages.
+ */
 const MAX_BRIEF_REPORTS = 5_000;
-/** If the store takes longer to report about single keys, the snapshot does without those reports. */
+/** How long the store may take to look up single keys. After that time, the snapshot is built without the missing results. */
 const INSPECT_TIMEOUT_MS = 500;
-/** How long the store may take to list all locks. This limit is higher, because the snapshot would be wrong without the list. */
+/**
+ * How long the store may take to list all locks. This is much longer than the timeout for single keys, because the snapshot would be wrong
+ * without the list.
+ */
 const LIST_TIMEOUT_MS = 5_000;
 /** The name of this process if the store has no names for processes. */
 const THIS_PROCESS = 'this process';
 
 /**
- * Takes a snapshot by querying all processes of a strategy twice: first for the keys that matter, and then for the details of those keys.
- * If more than `limit` keys matter, a brief query in between finds the worst ones, by the same rules that later name their trouble.
+ * Collects the current state of one strategy's locks from all processes and from the store. The processes are queried twice: first for the
+ * keys that fit the request, and then for the details of those keys. If more than `limit` keys fit, a query for short reports in between
+ * finds those with the most serious trouble.
  *
  * @param calls - the calls of this process. Undefined in the CLI, which only observes and has no locks.
  * @param cleared - the keys that the store has reported as not stuck to earlier snapshots of this strategy
@@ -159,9 +175,11 @@ export async function takeSnapshot(
     return answers;
   };
 
-  // Request twice as many long holds as are needed, because some of them will be listed as troubled instead.
+  // Ask for the locks that have been held for over 30 seconds. Request twice as many as will be shown, because some of them will be listed
+  // among the locks in trouble instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
-  // Request more keys than are shown. If processes only counted their further keys, a key that several report would be counted twice.
+  // Ask each process for more keys than will be shown. A process sends only a count for the keys beyond this limit, so a key that several
+  // processes use would be counted several times.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
     ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SAMPLE_SUMMARY),
@@ -214,8 +232,8 @@ export async function takeSnapshot(
       if (onlyInspects && storeState === undefined && mayBeStuck && needsStore(view, isAlone))
         unclear.add(each);
       else unclear.delete(each);
-      // If no process holds the requested key, only the store can confirm that it is free. Without the store's response, the snapshot
-      // fails.
+      // If no process holds the requested key, only the store can confirm that it is free. Without the store's response, mark the snapshot
+      // as failed, so that the key isn't shown as free.
       if (
         each === key &&
         view.holders.length === 0 &&
@@ -235,7 +253,8 @@ export async function takeSnapshot(
   await loadViews(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
   const related = relatedTo([...views.values()]).filter((each) => views.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
-  // Calls wait or have waited for these keys, and no process reports a holder. Most of these keys are free by now, as after a double click.
+  // The keys that calls wait or have waited for, although no process reports a holder. The store is asked about them, because a holder may
+  // hang in a process that sends no report. Most are simply free by now, as after a double click.
   const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
     (each) =>
       (unclear.has(each) || !views.has(each)) &&
@@ -249,12 +268,14 @@ export async function takeSnapshot(
   await loadViews([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
   const longHolds = [...oldestHolds].filter(([each]) => !views.has(each)).slice(0, oldest);
-  // The overview counts the keys without a view as held. So skip the keys that were only busy for a moment, and are known to be fine.
+  // The selected keys whose details were not loaded. The dashboard counts them as "more" held locks, so leave out the keys that were busy
+  // only for a moment, and are known to be fine.
   const leftOut = [...candidates].filter(
     ([each, weight]) =>
       !views.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
-  // A process names its heaviest keys, and only counts the rest. So none of the rest weighs more than the last key that was named.
+  // Each process lists its keys by urgency (`weight`), and sends only a count for those beyond the limit. So take the last key of each
+  // truncated list: if that key is urgent enough to be stuck, an unlisted key may be stuck too.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
     onlyInspects || longHeld.size > 0 || [...views.values()].some((view) => longHoldOf(view) > 0);
@@ -325,7 +346,10 @@ function relatedTo(views: readonly LockView[]): readonly string[] {
   ];
 }
 
-/** Groups the long holds of all processes by key, the oldest first. Holds in an unknown format, as from another version, are skipped. */
+/**
+ * Collects the locks that the processes have held for over 30 seconds, and groups them by key, the oldest first. Reports in an unknown
+ * format, as from another version of the library, are skipped.
+ */
 function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
   const all: HoldOfProcess[] = [];
   for (const [process, { longHolds }] of summaries) {
@@ -339,7 +363,10 @@ function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<strin
 
 type HoldOfProcess = readonly [process: string, hold: LongHold];
 
-/** Turns a long hold into a `KeyReport`. The report has only the current hold, and no history or waiters. */
+/**
+ * Builds a `KeyReport` for a lock that a process has held for over 30 seconds. The report has only the current holder, and no history or
+ * waiters.
+ */
 function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
   return [
     process,
@@ -397,7 +424,7 @@ async function awaitOrTimeOut<Result>(answer: Promise<Result>, timeout: number):
 
 /**
  * Lists the held locks from the store, for a strategy whose processes can't query each other. Locks that only `holdAtLeast` keeps closed
- * are left out, because each tick of a job leaves such a lock behind.
+ * are left out, because each scheduled run of a job leaves such a lock behind.
  *
  * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
  */
@@ -426,13 +453,14 @@ async function listOf(
   return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
 }
 
-/** Looks up each key in the store. An entry is undefined or missing if the store has not reported that key in time. */
+/** Looks up each key in the store. A key's item in the result is undefined or missing if the store has not reported that key in time. */
 async function inspect(
   strategy: LockStrategy,
   keys: readonly string[],
 ): Promise<readonly (LockState | undefined)[]> {
   const endsAt = performance.now() + INSPECT_TIMEOUT_MS;
-  // This process may have been paused past the timeout. Give the event loop one more turn, to read the responses that have arrived.
+  // The deadline for the lookups. If this process was blocked past the deadline, responses may have arrived unread, so let the event loop
+  // run once more before giving up.
   const end = sleep(INSPECT_TIMEOUT_MS, undefined, { ref: false }).then(() => turn(undefined));
   // This function is async so that it rejects, and doesn't throw, if a custom strategy throws synchronously.
   const ask = async (key: string): Promise<LockState | undefined> => strategy.inspect?.(key);
@@ -458,8 +486,9 @@ function missingLocksTextOf(
 }
 
 /**
- * Returns a warning about a long hold that may be stuck without anyone noticing. Calls in the holder's own process wait in that process's
- * memory, so only a notice can reveal them. A process with an earlier release of the library posts no notices.
+ * Returns a warning if a lock has been held for over 30 seconds by a process that reports nothing, so that the lock may be stuck unnoticed.
+ * Calls in the holder's own process wait in that process's memory, and are visible only if the process writes reports about them to the
+ * store. An earlier release of the library writes no such reports.
  */
 function silentHolderTextOf(
   views: ReadonlyMap<string, LockView>,
@@ -517,7 +546,10 @@ interface ProcessTemplateSummary extends TemplateSummary {
   readonly process: ListedProcess | undefined;
 }
 
-/** Adds up one template's summaries from all processes in a single pass. Merging a hundred processes one by one would take seconds. */
+/**
+ * Adds up the statistics of one key template, such as `stock:<id>`, from all processes in a single pass. Merging a hundred processes one by
+ * one would take seconds.
+ */
 function mergeTemplate(
   strategy: string,
   template: string,

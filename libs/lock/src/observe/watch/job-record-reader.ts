@@ -3,11 +3,17 @@ import type { JobRecord } from '../../contracts/job-record.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { ago } from './model/formatting.js';
 
-/** The minimum pause between two reads. Meanwhile all viewers of the dashboard share the last result. */
+/**
+ * The minimum time between two reads of the jobs' status records from the store. Meanwhile all viewers of the dashboard share the last
+ * result.
+ */
 const MIN_PAUSE_MS = 3_000;
-/** For how long a request of the dashboard waits for a read. If the read takes longer, a later request gets its result. */
+/**
+ * For how long a request of the dashboard waits for the jobs' status records to be read from the store. If the read takes longer, a later
+ * request gets its result.
+ */
 const MAX_WAIT_MS = 500;
-/** If the cached records are older than this, the dashboard says so. */
+/** If the cached status records of the jobs are older than this, the dashboard says so. */
 const MAX_AGE_MS = 15_000;
 
 export interface Records {
@@ -18,7 +24,7 @@ export interface Records {
   readonly isPending?: boolean;
 }
 
-/** Reads and caches the job records of one store for the dashboard. It reads only on request, and never runs two reads at once. */
+/** Reads and caches the jobs' status records of one store for the dashboard. It reads only on request, and never runs two reads at once. */
 export class JobRecordReader {
   private cached: { readonly records: readonly JobRecord[]; readonly at: number } | undefined;
   private isMisconfigured = false;

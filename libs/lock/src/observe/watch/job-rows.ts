@@ -1,6 +1,6 @@
 /**
- * Builds the dashboard's rows for jobs, from the runs that the servers remember. A job without a record, such as one without `oncePerTick`,
- * has no other source. After a failure, a job stays in trouble until a run succeeds.
+ * Builds the dashboard's rows for jobs, from the runs that the servers remember. That is the only source for a job that has no status
+ * record in the store, such as one with `oncePerTick: false`. After a failure, a job stays in trouble until a run succeeds.
  */
 import { FIFTEEN_MINUTES } from '../../core/diagnostics/call-history.js';
 import { activityOf, MAX_HOLDS, sum, type LockView, type TemplateStats } from './model/lock-view.js';
@@ -19,7 +19,8 @@ export function jobRowOf({
   return {
     strategy,
     template,
-    // A process with more than `MAX_HOLDS` runs has sent only the last one. The dashboard then draws one bar for each step of ten seconds.
+    // If the job ran more than `MAX_HOLDS` times, a process may have sent only its last run. Leave `runs` empty then, so that the dashboard
+    // draws the number of runs per ten seconds instead.
     runs: sum(steps.taken) > MAX_HOLDS ? [] : runs.filter(({ to }) => to < FIFTEEN_MINUTES),
     elsewhere,
     activity: activityOf(steps),
@@ -30,7 +31,9 @@ export function jobRowOf({
   };
 }
 
-/** The row of the job that takes this lock, if there is one. If the job's template has placeholders, only the runs with this key count. */
+/**
+ * The row of the job that takes this lock, if there is one. If the job's key template has placeholders, only the runs with this key count.
+ */
 export function jobRowOfLock(
   { key, strategy, past, holds, activity }: LockView,
   template?: TemplateStats,
@@ -52,8 +55,8 @@ export function latestRunOf(runs: readonly Hold[]): Hold | undefined {
 }
 
 /**
- * The job's trouble, if its last finished run went wrong. No trouble is reported if another server, which can't be queried, has run the job
- * since, because that run may have succeeded.
+ * Reports a job as failed or interrupted, if its last finished run ended that way. No trouble is reported if another server, which can't be
+ * queried, has run the job since, because that run may have succeeded.
  */
 function troubleOf(
   runs: readonly Hold[],

@@ -4,14 +4,19 @@ import { MIN_STUCK_MS } from './model/trouble-ranking.js';
 
 /*
  * Decides which keys are checked for trouble first. No process can tell by itself that a lock is stuck, because one process holds the lock
- * while another one waits. So each process gives its keys a weight: a lost lock weighs most, then a wait, and then a hold.
+ * while another one waits. So each process gives its keys an urgency score, the **weight**. A lost lock scores highest, then a lock that a
+ * call waits for, and then a lock that is merely held.
  */
 
 export const LOST_WEIGHT = 1e9;
-/** The lowest weight of a key that a call waits for. Each millisecond of waiting adds 1. */
+/**
+ * Keys are checked for trouble in the order of an urgency score, their weight. This is the lowest score of a key that a call waits for.
+ * Each millisecond of waiting adds 1.
+ */
 export const WANTED_WEIGHT = 1;
 /**
- * A key with a lower weight can't be stuck. A leader's followers give their key exactly this weight, because they wait for days on purpose.
+ * The lowest urgency score (weight) at which a key may be stuck: the score of a lock that has been held for 30 seconds. Calls that wait to
+ * become the leader give their key only this score, because they wait for days on purpose.
  */
 export const MAY_BE_STUCK_WEIGHT = weightOfHold(MIN_STUCK_MS);
 
@@ -19,7 +24,10 @@ export function weightOfHold(held: number): number {
   return held / 1e9;
 }
 
-/** Merges the keys of all processes and of the store, and sorts them by weight. Keys that have both a waiter and a long hold come first. */
+/**
+ * Merges the keys that the processes and the store report, and returns each with its urgency score (weight), the most urgent first. The top
+ * places go to keys that have been held for over 30 seconds and also have a waiter.
+ */
 export function candidatesOf(
   summaries: readonly Summary[],
   listed: Iterable<LockState>,
@@ -38,7 +46,10 @@ export function candidatesOf(
   return new Map([...weights].sort(([, one], [, other]) => other - one));
 }
 
-/** Reads `moreLongKeys` of a summary. Its shape is checked here, because a process with another release may send something else. */
+/**
+ * Returns the further keys that a process says it has held for over 30 seconds, beyond those that it reports in detail. The field's type is
+ * checked, because a process with another release of the library may send something else.
+ */
 export function longKeysOf({ moreLongKeys }: Summary): readonly string[] {
   return matchesShape(moreLongKeys, ['']) ? moreLongKeys : [];
 }

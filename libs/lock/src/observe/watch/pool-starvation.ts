@@ -23,7 +23,8 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   const connections = strategy?.connections ?? Infinity;
   if (causes.size <= connections / 2) return undefined;
   const victims = new Set<string>();
-  // Failures since the last granted lock count however old they are, because the next call would fail too.
+  // Count the calls that got no connection. All failures since the last granted lock count, however old they are, because the next call
+  // would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
   for (const { keyRequest, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
     const { key } = keyRequest.event;
@@ -43,7 +44,7 @@ function slowCallsOf(
   now: number,
 ): Pick<Starvation, 'causes'> & { readonly strategy: PooledStrategy | undefined } {
   const causes = new Map<string, 'held' | 'awaited'>();
-  /** A call with several keys has one connection for all of them. */
+  /** The calls that have been counted already. A call with several keys uses one connection for all of them, so it must count only once. */
   const counted = new Set<CallSpec>();
   let strategy: PooledStrategy | undefined;
   for (const call of calls.holding.before(now - MIN_CROWDED_MS)) {
@@ -59,6 +60,7 @@ function slowCallsOf(
     const pooled: PooledStrategy = keyRequest.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
     // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
+    // So a waiter also counts as slow if another call for its key has recently given up.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
     if (!isSlow || causes.has(key) || counted.has(keyRequest.call) || !pooled.waitsWithConnection(key))

@@ -3,7 +3,7 @@ import { MIN_STUCK_MS } from './model/trouble-ranking.js';
 
 /** How many keys are looked up in the store as one group. */
 const GROUP_SIZE = 100;
-/** After this time, a snapshot looks up no further group. The next snapshot continues with the remaining keys. */
+/** How long one update of the dashboard may go on looking up keys in the store. The next update continues with the remaining keys. */
 const MAX_DURATION_MS = 2_000;
 
 /** Resolves to what the store reports about the keys. If time runs out, the result covers only the first keys. */
@@ -17,13 +17,14 @@ type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefi
  * open dashboard doesn't query the store every second.
  */
 export class RecentlyFreeKeys {
-  /** Until when each key can't be stuck. */
+  /** For each key, the time until which it can't be stuck, and so needs no new lookup in the store. */
   private readonly until = new Map<string, number>();
 
   /**
    * Returns those of the keys that can't be stuck. Keys that are not cached are looked up in the store.
    *
-   * @param tolerated - the lookups stop once more keys than this may be stuck, because an all-clear is impossible then anyway
+   * @param tolerated - the lookups stop once more keys than this may be stuck, because the dashboard can't report "Nothing is stuck" then
+   *   anyway
    */
   async findAmong(
     keys: readonly string[],

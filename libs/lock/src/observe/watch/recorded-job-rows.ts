@@ -12,13 +12,19 @@ import type { Hold, JobRow } from './model/dashboard.types.js';
 import type { ClusterSnapshot } from './cluster-snapshot.js';
 import { withPid } from './model/formatting.js';
 
-/** A job that runs once per tick: its record from the store, or, if there is no record, what this application knows about it. */
+/** A scheduled `@ExclusiveJob`: its status record from the store, or, if there is no record, what this application knows about it. */
 export type ListedJob = JobRecord | OwnJob;
 
-/** Two runs on one host whose starts are closer than this count as the same run. Their start times come from the clocks of two servers. */
+/**
+ * A job's run may be reported twice, by its process and by the store. Two reports from one host count as the same run if their starts are
+ * closer than this. The starts can differ, because they are computed with the clocks of two servers.
+ */
 const MAX_SAME_RUN_MS = 10_000;
 
-/** Adds the application's jobs that have no record, because their strategy keeps none, the table is missing, or the store was emptied. */
+/**
+ * Adds the application's jobs that have no status record in the store, because their strategy keeps none, the table is missing, or the
+ * store was emptied.
+ */
 export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[]): readonly ListedJob[] {
   const hasRecord = ({ strategy, key, label, schedule }: OwnJob): boolean =>
     records.some(
@@ -29,7 +35,7 @@ export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[
   return [...records, ...own.filter((job) => !hasRecord(job))];
 }
 
-/** The jobs of all strategies. */
+/** Builds the dashboard's rows for the jobs of all strategies. */
 export function allJobs(
   snapshots: readonly ClusterSnapshot[],
   jobs: readonly ListedJob[],
@@ -50,8 +56,8 @@ export function jobsOfLock(
   jobs: readonly ListedJob[],
 ): readonly JobRow[] {
   const remembered = jobRowOfLock(view, snapshot.templates.get(view.template ?? view.key));
-  // A record has its job's keys as they were typed, joined by spaces. A single key may contain spaces too, so try the whole text and its
-  // parts.
+  // A job's status record in the store has the job's keys as they were typed, joined by spaces. A single key may contain spaces too, so try
+  // the whole text and its parts.
   const takesLock = (key: string): boolean =>
     [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(view.key);
   const own = jobs.filter(({ strategy, key }) => strategy === snapshot.strategy && takesLock(key));
@@ -79,7 +85,10 @@ function idOf({ strategy: _, ...job }: ListedJob): string {
   return JSON.stringify(job);
 }
 
-/** Finds the template of a job. A template with placeholders doesn't equal the job's key, so it is found by the job's method. */
+/**
+ * Finds the statistics of a job's key template. A template with placeholders, such as `report:<region>`, doesn't equal the job's key, so it
+ * is found by the job's method.
+ */
 function templateOf(
   { key, label }: ListedJob,
   templates: readonly TemplateStats[],
@@ -116,9 +125,11 @@ function mergeWithRecord(
   const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
     (run) => run && holdOf(run, label, serverOf(run.server, snapshot, all)),
   );
-  // A job with too many runs is drawn as activity columns. Adding the record's run would replace those columns with a single bar.
+  // The dashboard draws a job with very many runs as a column chart, but only if `runs` is empty. So don't add the last run from the job's
+  // status record then, or a single bar would replace the chart.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
-  // A finished run without an outcome is not in the record, and may be later than the record's last run.
+  // A finished run without an `outcome` is known only to its process, and is not in the job's status record. Such a run may be later than
+  // the record's last run, so both are compared for `last`.
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
     ...row,
@@ -137,7 +148,10 @@ function mergeWithRecord(
   };
 }
 
-/** Adds recent runs from a job's record that no process has reported, because their process has ended or can't be queried. */
+/**
+ * Adds recent runs from a job's status record in the store that no process has reported, because their process has ended or can't be
+ * queried.
+ */
 export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefined)[]): readonly Hold[] {
   const isMissing = (run: Hold | undefined): run is Hold =>
     run !== undefined &&
@@ -147,8 +161,9 @@ export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefine
 }
 
 /**
- * Converts a run in a job's record to a `Hold`. If the run's server has died, the run has no length. Only a run that is still going gets
- * `to: 0`, even if the clock of a finished run's server is ahead.
+ * Converts a run from a job's status record to a bar on the dashboard's timeline, whose ends are given in milliseconds ago. If the run's
+ * server has died, the bar has no length. `to: 0` means "still running", so a finished run gets at least 1, even if its server's clock is
+ * ahead.
  */
 function holdOf(
   { startedAt, endedAt, outcome, error, server: { host } }: JobRun,

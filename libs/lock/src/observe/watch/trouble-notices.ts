@@ -1,7 +1,8 @@
 /**
- * Writes and reads notices. With some strategies, processes can't query each other. Each process then posts notices to the store, and those
- * replace its responses. A notice's text is a `KeysAnswer` about one key, as JSON, with only what is needed to detect trouble. A key gets a
- * notice only after it has been held, awaited or busy for seconds, so a normal call costs nothing.
+ * Writes and reads notices, which are a process's reports about its slow locks. With some strategies, processes can't query each other.
+ * Each process then writes notices to the store, where the dashboard and the CLI read them. A notice's text is a `KeysAnswer` about one
+ * key, as JSON, with only what is needed to detect trouble. A key gets a notice only after it has been held, awaited or busy for seconds,
+ * so a normal call costs nothing.
  */
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
@@ -24,23 +25,33 @@ import {
   type WaiterReport,
 } from './model/peer-protocol.js';
 
-/** A key gets a notice after this time. It is less than the default `waitTime`, so that a call which times out is reported. */
+/**
+ * Once a key has been held or awaited for this long, its process writes a report about it (a notice) to the store, for other processes to
+ * see. The time is less than the default `waitTime`, so that a call which times out is reported.
+ */
 const MIN_TROUBLE_MS = 4_000;
 /**
- * How long a call stays in a notice after it has ended. This is short, because each post keeps a connection open, and so keeps a finished
- * script alive.
+ * For how long a process goes on writing a report about a key to the store, after a call has found the key busy or has lost its lock. This
+ * is short, because each write keeps a connection open, and so keeps a finished script alive.
  */
 const MAX_ENDED_MS = 15_000;
-/** The maximum number of notices that a process posts for its holders. It may post as many again for its waiters. */
+/**
+ * The maximum number of held keys about which a process writes reports to the store. It may report as many again for keys that its calls
+ * wait for.
+ */
 export const MAX_NOTICES = 50;
-/** The maximum number of waiters, and of past calls, that one notice names. */
+/** The maximum number of waiters, and of past calls, that a process lists in its report to the store about one key. */
 const MAX_CALLS = 5;
 
-/** The name shown for a holder that has no notice, although calls wait for its lock. The holder is new, or its process posts no notices. */
+/**
+ * The name shown for the holder of a lock that calls wait for, if no process has written a report about that holder to the store. The
+ * holder is new, or its process writes no reports.
+ */
 export const UNREPORTED_HOLDER = 'a call that its process has not reported';
 
 /**
- * The notices that this process should post now about its locks of one strategy.
+ * Builds the reports (notices) that this process should now write to the store: one for each key of the strategy that has been held,
+ * awaited or busy for seconds. Other processes read them, because they can't query this process.
  *
  * @param isListed - whether the store lists all held locks to readers anyway
  */
@@ -52,7 +63,8 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ keyRequest }: TrackedLock): string => keyRequest.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
-  // Leaders and their followers come last, because they hold and wait forever, and could push a stuck lock over the limit.
+  // Limits the number of reported keys. The keys of leaders, and of calls that wait to become the leader, come last: they are held and
+  // awaited forever, and must not crowd out a stuck lock.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
     [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);
@@ -61,7 +73,8 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
   );
   const waiters = lasting(calls.waiting);
   const wanted = [...new Set([...keysOf(waiters), ...refused.map(([key]) => key)])];
-  // Report the first key of each call first, so that one call with hundreds of keys, such as a large cart, hides no other holder.
+  // The number of reported keys is limited, so prefer the first key of each call. Otherwise one call with hundreds of keys, such as a large
+  // cart, would hide all other holders.
   const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
   const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < MAX_ENDED_MS);
   const keys = new Set([
@@ -96,10 +109,11 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
 }
 
 /**
- * Parses the notices of other processes, and merges them into one `KeysAnswer` per process. Notices in an unknown format are skipped.
+ * Parses the reports (notices) that other processes have written to the store, and merges them into one `KeysAnswer` per process. Reports
+ * in an unknown format are skipped.
  *
- * @param others - the reader's other strategies. They may use the same table, and their notices are skipped, because they list them
- *   themselves.
+ * @param others - the reader's other strategies. They may use the same table. Their reports are skipped here, because each strategy's locks
+ *   are listed separately.
  */
 export function parseNotices(
   posted: readonly PostedNotice[],
@@ -118,7 +132,7 @@ export function parseNotices(
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
 }
 
-/** Builds the response that a process would have given to a query, as far as its notices tell. */
+/** Builds the response to a query for a process that can't be queried, from the reports that the process has written to the store. */
 export function responseFromNotices(
   { keys, ...process }: KeysAnswer,
   question: Question,
@@ -137,13 +151,17 @@ export function responseFromNotices(
     age: 0,
     failures: 0,
     keys: weights.slice(0, question.limit),
-    // The reader can't tell which of the unreported keys match a search.
+    // The process has only counted its further keys, and has not named them. So nobody can tell whether they match a search, and they count
+    // only if there is no search.
     moreKeys: (question.search ?? '') === '' ? (process.unreportedHolds ?? 0) : 0,
     templates: [],
   };
 }
 
-/** The state of one lock, for a reader that has only notices. If several notices name a holder, the highest token is the latest holder. */
+/**
+ * Builds the state of one lock from the reports that processes have written to the store, as the CLI does for a lock in a SQL database. If
+ * several reports name a holder, the one with the highest fencing token is the latest.
+ */
 export function lockStateFromNotices(posters: readonly KeysAnswer[], key: string): LockState {
   const reports = posters.flatMap(({ keys, pid, host }) => {
     const nameOf = ({ label }: Pick<WaiterReport, 'label'>): string =>

@@ -22,10 +22,11 @@ import {
  * Renders jobs, in the overview and on the page of their lock: whether the last run succeeded, and if not, which run last did.
  *
  * Each run is a bar, red if it failed, and a gap means that the job didn't run. Times are in the browser's time zone. Except with
- * `redisLock()`, a hollow bar is a run that another server took. The row names that server only if the job has a record.
+ * `redisLock()`, a hollow bar is a run that another server took. The row names that server only if the store has a status record for the
+ * job.
  */
 
-/** A run appears in the job's record within this time, unless the run's process writes no records. */
+/** The time within which a run appears in the job's status record in the store, unless the run's process writes no such records. */
 const MAX_RECORD_DELAY_MS = 10_000;
 
 export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResult {
@@ -146,7 +147,10 @@ function detailsOf(job: JobRow, now: number): readonly (readonly [name: string, 
   );
 }
 
-/** When this server skipped the job because another server ran it. Undefined if more than that is known about the last run. */
+/**
+ * When this server skipped the job because another server ran it. Undefined if the page knows more about the last run, such as its outcome,
+ * and so shows that instead.
+ */
 function skippedAt({ last, elsewhere = [], record }: JobRow): number | undefined {
   const skipped = elsewhere.at(-1);
   if (record === undefined)
@@ -180,7 +184,7 @@ function whenAndWhere(run: Hold, now: number): string {
   return hasEnd(run) ? `${lastTime(to, now)} on ${server}` : `on ${server}, started ${lastTime(to, now)}`;
 }
 
-/** False for a run whose server died. */
+/** Whether the end time of a job's run is known. False if the server died during the run. */
 function hasEnd({ from, to, outcome }: Hold): boolean {
   return from > to || outcome !== 'interrupted';
 }

@@ -40,8 +40,8 @@ import { jobDetails, jobHeadline, jobText } from './job-views.js';
 import type { Actions, PageState } from './state.js';
 
 /*
- * Renders the page of a single lock. The page tells whether the holder is slow or dead, and whether other keys of the template have the
- * same problem.
+ * Renders the page of a single lock. The page tells whether the holder is slow or dead, and whether other keys of the same key template,
+ * such as `stock:<id>`, have the same problem.
  */
 
 /** The height of a row in pixels. */
@@ -117,8 +117,8 @@ function holderSentence({ trouble, holders, holds, usualHold }: LockRow): Templa
   const others =
     holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
   /**
-   * If the card has a row for the holder, that row shows the process's health, and the sentence is needed only on phones, which lack the
-   * room.
+   * Whether the timeline below has a row for the holder. That row shows whether the holder's process is alive, so the sentence repeats it
+   * only on phones, where the row has no room for it.
    */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
@@ -193,13 +193,13 @@ export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockDe
   </section>`;
 }
 
-/** The part of a key that differs from others of its template. */
+/** Strips the fixed start of a key template from a key: `stock:42` with the template `stock:<id>` gives `42`. */
 function ownPart(key: string, template = ''): string {
   const fixed = template.split('<')[0] ?? '';
   return key.startsWith(fixed) && key.length > fixed.length ? key.slice(fixed.length) : key;
 }
 
-/** Draws a row for each server, with the server's past holds and current holders. */
+/** Draws a row for each server, with a bar for each time that the server has held the lock, and its current holders. */
 function holderRows({ holds, holders, trouble }: LockRow): TemplateResult {
   const names = holds.map(({ host, server = host }) => server);
   const servers = [...new Set([...names, ...holders.map(({ process }) => serverOf(process))])].sort();
@@ -210,7 +210,8 @@ function holderRows({ holds, holders, trouble }: LockRow): TemplateResult {
       .map((hold) => {
         const isStuck = hold.to === 0 && isHolderStuck({ trouble });
         const drawn = bar(hold, { top, height: 20, class: isStuck ? 'stuck' : classOf(hold, 'hold') });
-        // Shorter holds have no room for a label.
+        // Write the method's name only on the bar of a current holder that covers a third of the time axis. A shorter bar has no room for
+        // the name.
         const label =
           hold.to === 0 && positionOf(hold.from) < 67
             ? svg`<text x="${positionOf(hold.from)}%" dx="8" y=${top + 14}>${hold.label}</text>`
@@ -227,7 +228,7 @@ function holderRows({ holds, holders, trouble }: LockRow): TemplateResult {
   </div>`;
 }
 
-/** A long server name is cut off at its start, because the names of servers usually differ at the end. */
+/** Renders a server's name. A long name is cut off at its start, because the names of servers usually differ at the end. */
 function serverName(server: string): TemplateResult {
   return html`<span class="server" title=${server}><bdi>${server}</bdi></span>`;
 }
@@ -252,7 +253,10 @@ function holderNow({ held, process, remaining }: ListedHolder, trouble: LockRow[
     alive, renews its lease`;
 }
 
-/** In place of {@link holderRows}, when there are too many holds to tell them apart. */
+/**
+ * Draws a lock's activity as a column chart in a single row. This replaces the bars of {@link holderRows} if the lock was taken too often
+ * to draw each time.
+ */
 function crowdedRow({ activity: steps, usualHold }: LockRow, servers: string): TemplateResult {
   return html`<div class="row sibling">
     <span class="name">${servers}</span>

@@ -16,23 +16,23 @@ import { viewOf } from './page-layout.js';
 /*
  * The entry point of the dashboard in the browser. It polls the server every two seconds, and redraws the page from the response:
  *
- *     main.ts             polls, and reacts to keys and clicks
- *       state.ts          what the page shows, and what a visitor can do
- *       focus.ts          keeps the keyboard's focus when the page is drawn
- *       view.ts           the whole page, drawn from its state
- *         overview.ts     all locks
- *         lock.ts         one lock
- *           jobs.ts       the last run of a job
- *           drawing.ts    the time axis, and the icons of holders and waiters
+ *     main.ts                     polls, and reacts to keys and clicks
+ *       state.ts                  what the page shows, and what a visitor can do
+ *       keyboard-focus.ts         keeps the keyboard's focus when the page is drawn
+ *       page-layout.ts            the whole page, drawn from its state
+ *         overview.ts             all locks
+ *         lock-details-view.ts    one lock
+ *           job-views.ts          the last run of a job
+ *           timeline-drawing.ts   the time axis, and the icons of holders and waiters
  *
  * The texts that the dashboard shares with the CLI are in `formatting.ts`.
  */
 
-/** The pause between a response and the next request. */
+/** The delay between a response and the dashboard's next poll. */
 const POLL_INTERVAL_MS = 2_000;
-/** The pause after a request to which the server did not respond. */
+/** The delay before the next poll if the server did not respond. */
 const RETRY_PAUSE_MS = 500;
-/** The pause after each keystroke in the search field, because each request makes the server query all other servers. */
+/** The debounce time of the search field. Searches are debounced because each request makes the server query all other servers. */
 const TYPING_PAUSE_MS = 250;
 const REQUEST_TIMEOUT_MS = 8_000;
 /** How long the result of an action is shown. */
@@ -83,7 +83,8 @@ function showIcon(mood: string): void {
 }
 
 /**
- * Requests the data for the current route, and schedules the next poll. Does nothing while the page is hidden or paused.
+ * Requests the data for the view that is open (the overview, a search or one lock), and schedules the next poll. Does nothing while the
+ * page is hidden or paused.
  *
  * @param onResponse - runs when the response has been rendered, unless a later request has replaced this one
  */
@@ -205,7 +206,8 @@ async function release(): Promise<void> {
   const { key, strategy, holders } = state.lock.lane;
   const [holder] = holders;
   if (holder === undefined) return;
-  // Hide the button, because a second click could release the next holder. Also resume a paused page, so that the result is visible.
+  // Hide the release button, because a second click could release the next holder. Also resume a paused page, so that the result is
+  // visible.
   update({ notice: 'Releasing …', isReleasing: false, isPaused: false, releasedToken: holder.token });
   let isGone = false;
   let notice = 'The server did not answer. Check whether the lock was released.';
@@ -213,7 +215,7 @@ async function release(): Promise<void> {
     const response = await fetch(addressOf('release'), {
       method: 'POST',
       headers: { 'content-type': 'application/json' },
-      // Releases only the holder that was shown. A later one keeps the lock.
+      // The fencing token limits the release to the holder that the page showed. If another call has the lock by now, that call keeps it.
       body: JSON.stringify({ key, strategy, token: holder.token }),
       signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     });
@@ -234,7 +236,7 @@ async function release(): Promise<void> {
 }
 
 /**
- * Switches the page to the route in the URL's hash.
+ * Switches the page to the view that the URL's hash names: the overview, a search or one lock.
  *
  * @param delay - milliseconds until the new data is requested
  */

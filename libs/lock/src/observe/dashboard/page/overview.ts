@@ -36,9 +36,9 @@ import { jobRow, jobsHeading } from './job-views.js';
 import { idOf, lockAddress, searchAddress } from './state.js';
 
 /*
- * Renders the overview of all locks. The section "As usual" has one row for each template of the healthy locks. The section "Held now"
- * lists the healthy locks that are held. With `typeormLock()` and `quorumLock()`, a lock appears there after a second. With `redisLock()`
- * and in memory, it appears after 30 seconds.
+ * Renders the overview of all locks. The section "As usual" has one row for each key template, such as `stock:<id>`, which sums up its
+ * healthy locks. The section "Held now" lists the healthy locks that are held. With `typeormLock()` and `quorumLock()`, a lock appears
+ * there after a second. With `redisLock()` and in memory, it appears after 30 seconds.
  */
 
 /** The table of all locks: the locks in trouble, the healthy locks, and the jobs. */
@@ -80,7 +80,7 @@ function axis(turnsAway: boolean): TemplateResult {
   </div>`;
 }
 
-/** Renders the worst lock in expanded form, with a row for each holder and for each method that waits. */
+/** Renders the lock with the most serious trouble in expanded form, with a row for each holder and for each method that waits. */
 function expandedLock(lane: LockRow): TemplateResult {
   const { key, strategy, holders, holds, waiters, trouble, usualHold } = lane;
   const [{ trace } = {}] = holders;
@@ -179,7 +179,7 @@ function groupRow({
   </div>`;
 }
 
-/** Renders a lock in a single row, with its holds above the baseline and its waiters below. */
+/** Renders a lock in a single row, as a timeline that shows when the lock was held above a baseline, and its waiting calls below. */
 function lockRow(lane: LockRow): TemplateResult {
   const { key, strategy, trouble, holders, holds, waiting, waiters, turnedAway } = lane;
   const isCrowded = (trouble === 'crowded' && lane.rate > 0) || holds.length === 0;
@@ -208,7 +208,7 @@ function lockRow(lane: LockRow): TemplateResult {
   </div>`;
 }
 
-/** Renders one row that sums up all keys of a template. */
+/** Renders one row that sums up all keys of a key template, such as `stock:<id>`. */
 function templateRow(row: TemplateRow): TemplateResult {
   const { waiting, wait, held, turnedAway, leader } = row;
   const drawing =
@@ -227,12 +227,12 @@ function templateRow(row: TemplateRow): TemplateResult {
 
 type Named = Pick<TemplateRow, 'strategy' | 'template'>;
 
-/** A unique id for a row. It includes the strategy, because two strategies can have the same template. */
+/** A unique id for a row. It includes the strategy, because two strategies can have the same key template. */
 function nameOf({ strategy, template }: Named): string {
   return `${strategy} ${template}`;
 }
 
-/** A link to the locks of a template. The part before the first placeholder is emphasized. */
+/** A link to the locks of a key template, such as `stock:<id>`. The part before the first placeholder is emphasized. */
 function templateName({ strategy, template }: Named): TemplateResult {
   const start = template.indexOf('<');
   if (start === -1) return html`<a href=${lockAddress(template, strategy)}>${template}</a>`;
@@ -242,7 +242,10 @@ function templateName({ strategy, template }: Named): TemplateResult {
   >`;
 }
 
-/** The link for a job's row. A job with `oncePerTick` has a real key and no template, even if that key contains a `<`. */
+/**
+ * The link from a job's row to its lock. For a job with a schedule, the field `template` holds the real key, so a `<` in it is no
+ * placeholder.
+ */
 function jobName(job: JobRow): TemplateResult {
   const { template: key, strategy, schedule } = job;
   return schedule === undefined

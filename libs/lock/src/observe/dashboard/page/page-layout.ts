@@ -18,7 +18,7 @@ import { receivedAtOf, type Actions, type PageState } from './state.js';
 export interface PageView {
   /** The title of the browser's tab. */
   readonly title: string;
-  /** Decides the icon of the tab. */
+  /** How serious the worst problem is. This selects the icon of the browser's tab. */
   readonly mood: Headline['mood'];
   readonly body: unknown;
 }
@@ -33,7 +33,10 @@ interface Content {
   readonly footer?: unknown;
 }
 
-/** Older data is marked as outdated. The page polls every two seconds, but a request times out only after eight. */
+/**
+ * Data that is older than this is marked as outdated. The page polls every two seconds, but a request times out only after eight, and old
+ * data must not look current meanwhile.
+ */
 const MAX_DATA_AGE_MS = 5_000;
 
 const LOADING: Content = {
@@ -126,12 +129,15 @@ function lockContent(state: PageState, actions: Actions): Content {
   };
 }
 
-/** The age that the time axis must cover. The store may report a holder that is older than the history of every process that responded. */
+/**
+ * How many milliseconds back the time axis must reach: to the start of the servers' history, or further if a current holder has had its
+ * lock for longer.
+ */
 function oldestOf(age: number | undefined, lockRows: readonly LockRow[]): number {
   return Math.max(age ?? Infinity, ...lockRows.flatMap(({ holders }) => holders.map(({ held = 0 }) => held)));
 }
 
-/** Keeps only the templates and jobs that match the search. The headline is still built from the whole overview. */
+/** Keeps only the key templates and jobs that match the search. The headline is still built from the whole overview. */
 function filterBySearch(overview: Overview): Overview {
   const { templates, jobs, foundRows } = overview;
   if (foundRows === undefined) return overview;
@@ -150,11 +156,14 @@ function faultOf(state: PageState, store: StoreState | undefined): Headline | un
   return { mood: 'waiting', answer: `${silent} does not answer.`, rest: ageText(state) };
 }
 
-/** The headline while new data is overdue. Old trouble is still shown, with its age, but an old all-clear is withdrawn. */
+/**
+ * The headline while the page's data is outdated. A problem from the old data is still shown, with its age. "Nothing is stuck" is replaced,
+ * because it may no longer be true.
+ */
 function outdatedOf(state: PageState, { mood, answer }: Headline): Headline | undefined {
   const { hasNavigated = false, isPaused, isReleasing, now } = state;
   const drawnAt = receivedAtOf(state);
-  // A paused page is outdated on purpose, and its clock shows the time of its data.
+  // Don't warn of outdated data while the visitor has paused the page. The page's clock then shows the time of the data.
   if (drawnAt === 0 || isPaused || isReleasing) return undefined;
   if (!hasNavigated && now - drawnAt <= MAX_DATA_AGE_MS) return undefined;
   const rest = ageText(state);
@@ -168,7 +177,7 @@ function ageText(state: PageState): string {
 }
 
 function headlineView({ mood, answer, rest }: Headline): TemplateResult {
-  // Only `answer` is a live region, so that a screen reader doesn't announce each change of the numbers after it.
+  // Only `answer` is an ARIA live region, so that a screen reader doesn't announce each change of the numbers after it.
   return html`<h1 class=${mood} tabindex="-1"><span aria-live="polite">${answer}</span> ${rest}</h1>`;
 }
 
@@ -203,7 +212,7 @@ function logo(mood: Headline['mood']): TemplateResult {
   </svg>`;
 }
 
-/** The footer's text about the state of the store, and about any locks that are missing. */
+/** The footer's text about the state of the store, and about any locks that the page may not show. */
 function storeStatus({ store, limitation }: Pick<Overview, 'store' | 'limitation'>): TemplateResult {
   const { name, isAvailable, latency, failures, failingFor = 0 } = store;
   const state = isAvailable

@@ -1,7 +1,7 @@
-/** The state of the dashboard's page in the browser, the actions of a visitor, and the routes in the URL's hash. */
+/** The state of the dashboard's page in the browser, the actions of a visitor, and the parsing of the URL's hash. */
 import type { LockRow, LockDetails, Overview } from '../../watch/model/dashboard.types.js';
 
-/** The route, which is parsed from the hash of the page's URL. */
+/** Which view the page shows: the overview, a search or one lock. It is parsed from the hash of the page's URL. */
 export interface Route {
   /** Set if the page shows a single lock. */
   readonly lock?: { readonly key: string; readonly strategy: string };
@@ -35,7 +35,7 @@ export interface PageState {
   readonly noticeUntil?: number;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;
-  /** The token of the holder that the visitor has released since they opened the lock. */
+  /** The fencing token of the holder that the visitor has released since they opened the lock. */
   readonly releasedToken?: number;
 }
 

@@ -4,9 +4,9 @@ import type { Activity, Hold, Span } from '../../watch/model/dashboard.types.js'
 import { count, duration } from '../../watch/model/formatting.js';
 
 /*
- * The drawing parts that the overview and the page of a single lock share: headings, the time axis with its holds and waits, and the icons
- * of people to the right of the axis. The left edge of the axis is up to fifteen minutes ago, and its right edge is now. Positions are
- * percentages of the width, so the drawings fit any screen.
+ * The drawing parts that the overview and the page of a single lock share: headings, the time axis with its bars for holders and waiters,
+ * and the icons of people to the right of the axis. The left edge of the axis is up to fifteen minutes ago, and its right edge is now.
+ * Positions are percentages of the width, so the drawings fit any screen.
  */
 
 const STEP = 10_000;
@@ -17,7 +17,10 @@ const AXIS_LENGTHS_MS = [60_000, 3 * 60_000, 6 * 60_000, STEP * STEPS];
 /** The current length of the time axis in milliseconds, which all drawings on the page share. */
 let axis = STEP * STEPS;
 
-/** Selects the shortest time axis that covers this age, so that a process's first minute fills the whole width. */
+/**
+ * Selects the shortest time axis that reaches `age` milliseconds back. A server that started a minute ago then fills the whole width with
+ * its history.
+ */
 export function fitAxis(age = Infinity): void {
   axis = AXIS_LENGTHS_MS.find((length) => length >= age) ?? STEP * STEPS;
 }
@@ -94,7 +97,7 @@ export function timelineCell(drawing: unknown, height = 32): TemplateResult {
   return html`<span class="time"><svg height=${height} aria-hidden="true">${drawing}</svg></span>`;
 }
 
-/** The position of an age on the time axis, in percent from the left. */
+/** The position on the time axis of the moment `age` milliseconds ago, in percent from the left. */
 export function positionOf(age: number): number {
   return round(100 - (Math.min(Math.max(age, 0), axis) / axis) * 100);
 }
@@ -109,7 +112,10 @@ interface BarOptions {
   readonly class: string;
 }
 
-/** The CSS class of a hold's bar. A job's run that failed or was interrupted gets the warning colour. */
+/**
+ * The CSS class of the bar that shows one period in which a lock was held. A job's run that failed or was interrupted gets the warning
+ * colour.
+ */
 export function classOf({ outcome = 'succeeded' }: Hold, usual: string): string {
   return outcome === 'succeeded' ? usual : 'stuck';
 }
@@ -119,7 +125,7 @@ export function bar({ from, to }: Span, options: BarOptions): SVGTemplateResult 
   if (to > axis) return nothing;
   const start = positionOf(from);
   const width = Math.max(round(positionOf(to) - start), 0.25);
-  // A bar that was widened grows to the left, so that a current hold still ends at the line for now.
+  // A very short bar is widened so that it can be seen. Keep it from sticking out past the right edge of the axis, which stands for now.
   const left = Math.min(start, 100 - width);
   const fill = options.class === 'hatched' ? 'url(#hatched)' : nothing;
   return svg`<rect class="${options.class} ${width < 0.5 ? 'thin' : ''}" fill=${fill} x="${left}%" y=${options.top} width="${width}%" height=${options.height} rx=${options.height < 20 ? 2 : 3}></rect>`;
@@ -130,7 +136,7 @@ export function waitOf(waited = 0): string | typeof nothing {
   return waited === 0 ? nothing : duration(waited);
 }
 
-/** A line for each waiter, from when it came until now. */
+/** Draws a line on the time axis for each waiting call, from the start of its wait until now. */
 export function waits(ages: readonly number[], height: number): readonly unknown[] {
   const pitch = Math.min(5, (height - 4) / Math.max(ages.length, 1));
   const thickness = Math.max(Math.min(3, pitch * 0.75), 0.5);
@@ -141,7 +147,7 @@ export function waits(ages: readonly number[], height: number): readonly unknown
   });
 }
 
-/** A mark for each call that was turned away, or each run that failed. */
+/** Draws a mark on the time axis for each call that found the lock busy and gave up, or for each run of a job that failed. */
 export function marks(
   ages: readonly number[],
   { top, height, class: className }: BarOptions,
@@ -157,7 +163,7 @@ export function marks(
 interface ActivityOptions {
   /** The height of the whole drawing. */
   readonly height: number;
-  /** The y position of the row's baseline. Holds are drawn above the baseline, and waiters below it. */
+  /** The y position of the row's baseline. The number of acquired locks is drawn above the baseline, and the number of waiters below it. */
   readonly line: number;
   /** The maximum heights in pixels of the columns above and below the baseline. */
   readonly above: number;
@@ -165,7 +171,7 @@ interface ActivityOptions {
   readonly class: string;
 }
 
-/** Draws a row's activity as columns: the locks taken above the baseline, and the waiting calls below it. */
+/** Draws a row's activity as columns: how many locks were acquired, above the baseline, and how many calls waited, below it. */
 export function activity({ taken, waited }: Activity, options: ActivityOptions): SVGTemplateResult {
   const { height, line, above, below } = options;
   const most = Math.max(...taken, 1);
@@ -182,7 +188,7 @@ export function usualActivity({ activity: steps }: { readonly activity: Activity
   return activity(steps, { height: 32, line: 19.5, above: 7, below: 6, class: 'usual' });
 }
 
-/** One path for all columns, because a browser is slow with ninety elements per row. */
+/** Builds a single SVG path for all columns of a row's chart, because ninety elements per row would make the browser slow. */
 function columns(heights: readonly number[], line: number): string {
   const drawn = heights.map((height, step) =>
     height === 0 ? '' : `M${step} ${line}v${round(height)}h.8v${round(-height)}z`,
@@ -190,7 +196,10 @@ function columns(heights: readonly number[], line: number): string {
   return drawn.join('');
 }
 
-/** Draws a curve from each hold to the next, across the rows of the servers, to show how the lock passes between them. */
+/**
+ * Draws a curve from each holder's bar to the next holder's bar, across the rows of the servers, to show how the lock passes between the
+ * servers.
+ */
 export function handOffs(
   holds: readonly Hold[],
   servers: readonly string[],

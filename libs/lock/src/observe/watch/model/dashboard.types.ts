@@ -6,7 +6,7 @@
 import type { JobOutcome, JobStatus } from '../../../contracts/job-record.js';
 import type { ListedLock, ListedWaiter } from '../../../contracts/lock-list.js';
 
-/** A period of time, given as the ages of its start and its end. A hold that still goes on has `to: 0`. */
+/** A period of time. `from` and `to` say how many milliseconds ago it started and ended. A period that still goes on has `to: 0`. */
 export interface Span {
   readonly from: number;
   readonly to: number;
@@ -16,7 +16,7 @@ export interface Span {
 export interface Overview {
   /** The name of the application, or of all applications that share the store. */
   readonly name: string;
-  /** How far the history goes back. */
+  /** How many milliseconds of call history the servers have. */
   readonly age?: number;
   readonly store: StoreState;
   /** How many processes have responded. */
@@ -25,19 +25,25 @@ export interface Overview {
   readonly limitation?: string;
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
-  /** The most limited coverage among the strategies. Absent if, with every strategy, all servers can query each other. */
+  /**
+   * How much this server can see of other servers' locks, with the most limited of the strategies. Absent if, with every strategy, all
+   * servers can query each other.
+   */
   readonly coverage?: Coverage;
   /** The name of a store that doesn't respond. */
   readonly outage?: string;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
-  /** The longest wait of all waiters. */
+  /** For how many milliseconds the longest-waiting call has been waiting. */
   readonly longestWait: number;
   /** The locks that are in trouble, the worst first, and at most 20. */
   readonly troubled: readonly LockRow[];
   /** How many more locks are in trouble. */
   readonly moreTroubled: number;
-  /** Other locks that are held now, at most 20. If processes can query each other, the list has only the oldest of the long holds. */
+  /**
+   * Other locks that are held now, at most 20. If processes can query each other, the list has only the oldest of the locks that have been
+   * held for over 30 seconds.
+   */
   readonly held?: readonly LockRow[];
   readonly moreHeld?: number;
   /** If present, `held` lists only locks that have been held for longer than this. */
@@ -66,7 +72,7 @@ export interface StoreState {
   readonly isAvailable: boolean;
   /** How many milliseconds the store took to respond. */
   readonly latency?: number;
-  /** How many calls have failed since the store last responded. `failingFor` is the age of the first of those failures. */
+  /** How many calls have failed since the store last responded. `failingFor` says how many milliseconds ago the first of them failed. */
   readonly failures: number;
   readonly failingFor?: number;
 }
@@ -75,7 +81,10 @@ export interface StoreState {
 export interface LockRow extends Omit<ListedLock, 'waiters'> {
   /** The waiters grouped by method, the longest wait first. */
   readonly waiters: readonly WaiterGroup[];
-  /** The past and current holds, the oldest first. Empty if there are too many to draw, and the dashboard then draws `activity`. */
+  /**
+   * The past and current periods in which the lock was held, the oldest first. Empty if there are too many to draw, and the dashboard then
+   * draws `activity`.
+   */
   readonly holds: readonly Hold[];
   readonly activity: Activity;
   /** Whether only the store knows the holder, and no process has reported it. That happens only if processes can't query each other. */
@@ -89,7 +98,7 @@ export interface WaiterGroup {
   readonly count: number;
   /** For how long each call of the group has waited, the longest first, at most 32. */
   readonly waits: readonly number[];
-  /** When calls of this method were turned away, at most 32. */
+  /** How many milliseconds ago calls of this method found the lock busy and gave up, for at most 32 calls. */
   readonly turnedAway: readonly number[];
   readonly turnedAwayCount: number;
 }
@@ -105,11 +114,11 @@ export interface Hold extends Span {
   readonly error?: string;
 }
 
-/** Fifteen minutes in 90 steps of ten seconds, the oldest first. */
+/** How much a lock was used in the last fifteen minutes, in 90 steps of ten seconds, the oldest first. */
 export interface Activity {
-  /** How many locks were taken in each step. */
+  /** How many locks were taken in each ten-second interval. */
   readonly taken: readonly number[];
-  /** How many calls were waiting at the same time in each step, on average and rounded up. */
+  /** How many calls were waiting at the same time in each ten-second interval, on average and rounded up. */
   readonly waited: readonly number[];
 }
 
@@ -118,44 +127,60 @@ export interface TemplateRow {
   readonly strategy: string;
   readonly template: string;
   readonly limit?: number;
-  /** How many calls hold the template's locks. The dashboard shows this beside `limit`, which fits a template that has a single key. */
+  /**
+   * How many calls now hold a key of this key template. For a lock with the option `limit`, the dashboard shows this as "2 of 5", which is
+   * accurate if the template has a single key.
+   */
   readonly holding: number;
   readonly waiting: number;
   readonly rate: number;
   readonly activity: Activity;
   /** The 99th percentile of the waiting times. */
   readonly wait: number;
-  /** The 99th percentile of the holding times, or for how long the leader has led. Undefined until a hold has ended. */
+  /**
+   * The 99th percentile of the holding times, or for how long the leader has led. Undefined until a holder has released one of the locks.
+   */
   readonly held?: number;
   readonly turnedAway: number;
-  /** The server that leads. */
+  /** For a leader's lock: the server that is the leader now. */
   readonly leader?: string;
 }
 
 /** A job: `@ExclusiveJob`, or a method that skips when it is busy. */
 export interface JobRow {
   readonly strategy: string;
-  /** The job's key template. For a job with `oncePerTick`, this is the key itself. */
+  /** The job's key template. For a job that has a `schedule`, this is the key itself. */
   readonly template: string;
-  /** Only for a job with `oncePerTick`: the job's method, and its schedule as readable text. */
+  /**
+   * The job's method, and its schedule as readable text. Both are set only for a scheduled `@ExclusiveJob` without `oncePerTick: false`.
+   */
   readonly label?: string;
   readonly schedule?: string;
-  /** Empty if there are too many runs to draw, and the dashboard then draws `activity`. */
+  /** The job's runs of the last 15 minutes. Empty if there are too many runs to draw, and the dashboard then draws `activity`. */
   readonly runs: readonly Hold[];
-  /** When this process skipped the job because another process ran it, the oldest first. Only set if processes can't query each other. */
+  /**
+   * How many milliseconds ago this process skipped the job because another process ran it, the oldest first. Only set if processes can't
+   * query each other.
+   */
   readonly elsewhere?: readonly number[];
   readonly activity: Activity;
-  /** The last run in the job's record. Without a record, the last run that a running process remembers. Absent if there was none. */
+  /**
+   * The job's last run, from its status record in the store. Without a record, it is the last run that a running process remembers. Absent
+   * if there was none.
+   */
   readonly last?: Hold;
   readonly lastSuccess?: Hold;
-  /** When runs failed or were interrupted. */
+  /** For each run that failed or was interrupted, how many milliseconds ago it ended. */
   readonly failures?: readonly number[];
   readonly trouble?: JobTrouble;
   /** The run that has failed or was interrupted, if that is the job's `trouble`. `last` may be a later run that still goes on. */
   readonly failedRun?: Hold;
   /** Present if the store has a record of the job. */
   readonly record?: {
-    /** Milliseconds until the job's next tick. Negative if that tick is due but has not run yet, and absent if there is no next tick. */
+    /**
+     * Milliseconds until the job's next scheduled run. Negative if that run is due but has not begun, and absent if no further run is
+     * scheduled.
+     */
     readonly dueIn?: number;
     readonly isStopped: boolean;
   };
@@ -178,7 +203,7 @@ export interface LockDetails {
   /** The waiters in the order of the queue, at most 100. */
   readonly queue: readonly ListedWaiter[];
   readonly moreQueued: number;
-  /** Other keys of the same template, for comparison. */
+  /** Other keys of the same key template, such as `stock:<id>`, for comparison. */
   readonly siblings: readonly Sibling[];
   /** Whether the dashboard may release the lock. */
   readonly mayRelease: boolean;
@@ -189,14 +214,14 @@ export interface LockDetails {
 export interface Sibling {
   readonly key: string;
   readonly holds: readonly Hold[];
-  /** The duration of the longest of `holds`. */
+  /** The longest time for which this key was held recently, in milliseconds. */
   readonly usualHold: number;
 }
 
 /**
  * The result of releasing a lock from the dashboard.
  * - `changed`: another call has got the lock meanwhile, and keeps it.
- * - `unknown`: the store names a holder without a token, for example because the holder's process has not reported it yet.
+ * - `unknown`: the store names a holder without a fencing token, for example because the holder's process has not reported it yet.
  * - `unavailable`: the store did not respond, so the lock may or may not have been released.
  */
 export type ReleaseOutcome = 'released' | 'changed' | 'unknown' | 'free' | 'unavailable';

@@ -13,7 +13,7 @@ const SECOND = 1_000;
 const MINUTE = 60 * SECOND;
 const HOUR = 60 * MINUTE;
 const DAY = 24 * HOUR;
-/** Keys that one headline names. */
+/** The maximum number of keys that one headline names. Further keys are only counted. */
 const MAX_NAMED_KEYS = 3;
 
 /** A length of time with at most two units: "240 ms", "4.2 s", "6 min 12 s", "3 d 4 h". */
@@ -61,7 +61,7 @@ export function lastTime(age: number, now: number): string {
   return timeOfDay(-age, now);
 }
 
-/** When a tick is due, like {@link lastTime}: "in 4 min", "at 02:00". It is "now" until it is a minute late. */
+/** Formats when a job's next run is due: "in 4 min", "at 02:00". It is "now" until it is a minute late. */
 export function nextTime(dueIn: number, now: number): string {
   if (dueIn <= -MINUTE) return ago(-dueIn);
   if (dueIn <= 0) return 'now';
@@ -135,14 +135,16 @@ export function lockHeadlineOf(lock: Lock): Headline {
 }
 
 /**
- * The headline for the first of the locks, which is the worst, and for the calls that it hinders. Undefined if that lock has no trouble.
+ * The headline for a list of locks that is sorted by severity. It describes the first lock, and the calls that wait because of it.
+ * Undefined if that lock has no trouble.
  */
 export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined {
   const [worst] = locks;
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = lockHeadlineOf(worst);
   const calls = waitingBehind(worst, locks);
-  // Calls that wait behind a stuck lock are worse than a full pool that has hindered no call yet.
+  // A stuck lock may also use up the connection pool. If calls wait for the lock, and no call has lacked a connection yet, the headline is
+  // about the waiting calls and not about the pool.
   const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
   const starvation =
     worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);
@@ -271,14 +273,15 @@ function outageHeadlineOf({ outage, recentFailures = 0 }: Locks): Headline | und
 /** The overview's headline. It names the worst lock, outage or job, or says that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled } = overview;
-  // A monthly job stays in trouble for weeks, so it must not hide a lock that is stuck or was lost.
+  // A lock that is stuck or lost, or that leaves calls without a database connection, gets the headline before an outage or a failed job. A
+  // monthly job stays failed for weeks, and must not hide such a lock.
   const isCause =
     troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
   const other = isCause ? undefined : (outageHeadlineOf(overview) ?? jobsHeadlineOf(overview.jobs));
   return other ?? troubleHeadlineOf(troubled) ?? allClearOf(overview);
 }
 
-/** The headline if no trouble was found. It claims no more than this server was able to check. */
+/** The headline if no trouble was found. It says "Nothing is stuck." only if this server was able to check all locks. */
 function allClearOf(overview: Locks): Headline {
   if (overview.isPartial === true)
     return { mood: 'waiting', answer: UNCHECKED_HEADLINE, rest: 'No stuck lock was found.' };
@@ -298,7 +301,8 @@ function waitsText(overview: Locks): string {
       ? 'The connected servers have not used a lock yet.'
       : 'This server has not used a lock yet.';
   if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
-  // `longestWait` doesn't include the calls of servers that can't be queried, but the held locks count them.
+  // `longestWait` misses the calls of servers that can't be queried. So count the waiters of the held locks before saying that no call
+  // waits.
   const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
   if (calls === 0) return `No call waits${scopeText(coverage)}.`;
   return `${waitingText(calls, coverage !== undefined)}.`;

@@ -24,13 +24,14 @@ export function callMatcher(search: string, process: Answer): (call: SearchableC
 /** Returns a function that tests whether a key contains the search text, in any spelling. */
 export function keyMatcher(search: string): (key: string) => boolean {
   const text = search.trim();
-  // No key is that long.
+  // A text that is longer than any valid key matches nothing.
   if (isOverlong(text)) return () => false;
   const [typed, plain] = [text.toLowerCase(), plainText(text)];
   const stored = storedKey(text)
     .toLowerCase()
     .replace(/[^\w]/g, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, '0')}`);
-  // A number that was normalized must match as a whole: a search for `042` finds the key with 42, but not the key with 142.
+  // Search for the normalized spelling too, in which numbers have no leading zeros. There a number must match as a whole: a search for
+  // `042` finds the key with 42, but not the key with 142.
   const respelled = new RegExp(`(?!(?<=\\d)\\d)${stored}(?!(?<=\\d)\\d)`);
   return (key) =>
     key.toLowerCase().includes(typed) ||
@@ -42,7 +43,10 @@ function plainText(text: string): string {
   return unescapeSegment(text).normalize().toLowerCase();
 }
 
-/** The keys that a call may have locked for this text, the closest spelling first. */
+/**
+ * The keys that the store may have for a key that a user has typed, such as the text itself and its normalized spelling. The closest
+ * spelling comes first.
+ */
 export function typedKeys(text: string): readonly string[] {
   return [...new Set([text, text.trim()].flatMap(storedForms))].filter((key) => key !== '');
 }

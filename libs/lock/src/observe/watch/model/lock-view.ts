@@ -13,19 +13,25 @@ import { serverOf } from './formatting.js';
  * One lock, as all processes and the store report it. The fields beyond `LockRow` stay on the server, which needs them to detect trouble.
  */
 export interface LockView extends LockRow {
-  /** All reported holds that have ended. Unlike `holds`, this list is filled even if there are too many to draw. */
+  /** All reported past periods in which the lock was held. Unlike `holds`, this list is filled even if there are too many to draw. */
   readonly past: readonly Hold[];
   /** The waiting calls, in the order of the queue. */
   readonly queue: readonly ListedWaiter[];
   /**
-   * The keys that this lock's holders wait for. If a holder's wait has timed out, that key stays listed until a later holder has finished.
+   * The keys that this lock's holders wait for. If a holder's wait has timed out, that key stays listed until a later holder of this lock
+   * has finished.
    */
   readonly waitsFor?: readonly string[];
   /** For each call whose wait for this lock has timed out: how long ago that was, and which other locks the call held. */
   readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
-  /** For how long every call of this process has found the lock busy. Set only with a strategy whose processes can't query each other. */
+  /**
+   * For how many milliseconds all attempts of this process to get the lock have found it busy. Set only with a strategy whose processes
+   * can't query each other.
+   */
   readonly refusedFor?: number;
-  /** See {@link TemplateStats.normalHold}. */
+  /**
+   * For how many milliseconds this kind of lock is normally held. A much longer time counts as stuck: see {@link TemplateStats.normalHold}.
+   */
   readonly normalHold?: number;
   /** Whether the calls for this lock are waiting for a database connection, and not for a holder. */
   readonly isStarved?: boolean;
@@ -33,7 +39,7 @@ export interface LockView extends LockRow {
   readonly isLed?: boolean;
   /** Whether a holder has recently lost the lock, or is still running after losing it. */
   readonly isLost: boolean;
-  /** Whether the view was built from brief reports, which have only enough data to rank and count the lock. */
+  /** Whether the processes have sent only short reports about this lock, which have only enough data to rank and count the lock. */
   readonly isBrief?: boolean;
   readonly siblings: readonly Sibling[];
 }
@@ -49,9 +55,10 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   readonly usualWait?: number;
   readonly usualHold?: number;
   /**
-   * The holding time against which a hold is judged as stuck: `usualHold`, but without the single longest hold. With fewer than a hundred
-   * holds, the 99th percentile is the longest hold, so one slow call would hide the next hang. For a job the longest run is kept, because a
-   * job has few runs.
+   * For how many milliseconds a lock of this key template is normally held. A holder that takes much longer counts as stuck.
+   *
+   * This is the 99th percentile of the holding times, without the single longest one. With fewer than a hundred samples, the percentile
+   * would be that longest time, so one slow call would hide the next hang. For a job the longest run is kept, because a job has few runs.
    */
   readonly normalHold?: number;
 }
@@ -61,26 +68,35 @@ interface LockViewParts {
   readonly strategy: string;
   /** The processes that have responded, by their names in the store. */
   readonly processes: ReadonlyMap<string, ListedProcess>;
-  /** The reports of those processes about this key. */
+  /** What each process has reported about this key, by the process's name in the store. */
   readonly reports: ReadonlyMap<string, KeyReport>;
   /** What the store reports about the key. Undefined if the store has not responded. */
   readonly storeState?: LockState;
   /** Whether all processes were queried, and not only this one. */
   readonly hasPeers: boolean;
-  /** Whether the store can list its locks, and so knows the token of each holder. */
+  /** Whether the store can list its locks, and so knows the fencing token of each holder. */
   readonly storeListsLocks?: boolean;
   readonly templates: ReadonlyMap<string, TemplateStats>;
 }
 
-/** The time over which a rate is averaged: the last four steps, of which the newest is on average half over. */
+/**
+ * The time over which the number of locks per second is averaged. The history counts in intervals of ten seconds (`STEP`). The last four
+ * are used, and the newest of them is on average half over.
+ */
 const RATE_WINDOW_MS = 3.5 * STEP;
-/** A shorter wait only means that two calls happened to overlap, and doesn't count as a queue. */
+/** A lock counts as having a queue once a call has waited this long. A shorter wait only means that two calls happened to overlap. */
 const MIN_QUEUE_MS = 100;
-/** A queue counts as stalled when the current hold lasts twice as long as the earlier ones. That threshold is kept within these limits. */
+/**
+ * A queue counts as stalled when the current holder has had the lock twice as long as the earlier holders did on average. That threshold is
+ * kept within these limits.
+ */
 const MIN_STANDSTILL_MS = 1_000;
 const MAX_STANDSTILL_MS = 10_000;
 const MAX_WAITS = 32;
-/** The dashboard's timeline can't draw more holds than this as separate bars. */
+/**
+ * The maximum number of bars, one for each time that a lock was held, that the dashboard's timeline draws. Above this, it draws a column
+ * chart.
+ */
 export const MAX_HOLDS = 200;
 /** The placeholder for a process that the store has no name for. */
 const UNNAMED: ListedProcess = { host: '', pid: 0, answers: true };
@@ -145,7 +161,8 @@ function isOnlyInStore({ process, label }: ListedHolder): boolean {
 }
 
 /**
- * A lock's slow calls may use up the connection pools of several processes. Returns the report in which the most calls got no connection.
+ * Tells whether this lock's slow calls use up a process's database connection pool. If they do so in several processes, this returns the
+ * numbers of the process in which the most calls got no connection.
  */
 function starvesOf({ processes, reports }: LockViewParts): LockView['starves'] {
   const all = [...reports].flatMap(([name, { starves, waiterStarves }]) => [
@@ -177,7 +194,10 @@ function isLost({ lost, holders }: KeyReport): boolean {
   return lost !== undefined || holders.some((holder) => holder.isLost);
 }
 
-/** The call that has lost the lock. A call that still runs without the lock is preferred, and otherwise the call that ended last. */
+/**
+ * Finds the call that has lost the lock. If there are several, a call that is still running without the lock is preferred, and otherwise
+ * the call that ended last.
+ */
 function lostByOf({ processes, reports }: LockViewParts): LockView['lostBy'] {
   const calls = [...reports].flatMap(([name, { holders, lost }]) => {
     const process = processes.get(name) ?? UNNAMED;
@@ -199,8 +219,9 @@ function lostByOf({ processes, reports }: LockViewParts): LockView['lostBy'] {
 }
 
 /**
- * Drops the waiters of outdated notices. A notice stays in the store for a few seconds after its calls have ended. If a store that lists
- * its locks has neither a holder nor a waiter for the key, those calls must have ended.
+ * Drops waiters that have stopped waiting. With some strategies, processes write reports about their waiters to the store (notices), and
+ * such a report outlives its calls by a few seconds. If a store that can list its locks has neither a holder nor a waiter for the key, the
+ * reported calls must have ended.
  */
 function withoutEndedWaits(parts: LockViewParts): LockViewParts {
   const { storeListsLocks, storeState } = parts;
@@ -224,7 +245,9 @@ function holdersOf({
   );
   const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
-      // A notice is some seconds old, so its holder may have ended. Keep only the newest holder, and only if the store doesn't say "free".
+      // Drop holders that have lost the lock. Also, a report that a process has written to the store (`isNotice`) is some seconds old, so
+      // its holder may have ended. Keep such a holder only if it has the highest fencing token, and the store doesn't say that the lock is
+      // free.
       .filter(
         ({ isLost, token }) =>
           !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
@@ -246,7 +269,8 @@ function holdersOf({
       return { label: HELD_AT_LEAST, process: UNNAMED, remaining: storeHolder.remaining };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
-    // A holder without a process is no call. The store merely keeps the lock closed, for `holdAtLeast` or for a grace period.
+    // If the holder's name has no process in it, no call holds the lock. The store merely keeps the lock closed, for `holdAtLeast` or for a
+    // grace period after a restart. Show the store's text as the label then.
     const label = process === undefined ? name : undefined;
     return { ...storeHolder, label, process: process ?? UNNAMED, held };
   });
@@ -267,9 +291,11 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entries = storeState?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
-    // `waiting` counts all calls of a process, but its report names at most a hundred. The store lists this process's calls last.
+    // Count the waiters that processes have reported, so that they aren't added again from the store's list, where this process's calls
+    // come last. Use `waiting`, because a report names at most a hundred of its waiters.
     const own = sum([...reports.values()].map(({ waiting }) => waiting));
-    // Notices can count more calls than the store lists. Still keep the store's first waiter if its process has reported no waiter.
+    // The reports that processes write to the store are some seconds old, and can count more waiters than the store has now. Even then,
+    // show the store's first waiter if its process has reported none.
     const first = processOf(entries.at(0) ?? '', false);
     const isMissing = first !== undefined && !here.some(({ process }) => isSameProcess(process, first));
     const others = entries.slice(0, Math.max(Number(isMissing), entries.length - own)).map((name) => {
@@ -283,7 +309,8 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
     });
     return [...here, ...others];
   }
-  // The store lists a waiter as `a call of process …`. With `bypass`, one entry `calls of process …` stands for all calls of that process.
+  // Parse the store's queue, which lists a waiter as `a call of process …`. With the option `bypass` of `redisLock()`, one item `calls of
+  // process …` stands for all waiting calls of that process.
   const queue = entries.map((entry) => ({
     name: entry.slice(entry.indexOf('process ')),
     isOne: !entry.startsWith('calls'),
@@ -291,7 +318,8 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entriesOf = new Map<string, number>();
   for (const { name, isOne } of queue)
     entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
-  // A call without an entry in the store will be served by the grant that its process already has, so it comes first.
+  // If a process has more waiting calls than places in the store's queue, the store has already granted the lock to that process for the
+  // extra calls. So those calls come first.
   const granted = [...calls].flatMap(([name, waiting]) => {
     return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
   });
@@ -325,7 +353,8 @@ function groupsOf(
   const turnedAway = reports.flatMap((report) => report.turnedAway);
   const callers = queue.map(({ label, method = label, waited }) => ({ label: method, waited }));
   const labels = new Set([...callers, ...turnedAway].map(({ label }) => label));
-  // Each process names at most a hundred of its calls, so each named call may stand for several.
+  // A process lists at most a hundred of its calls, and only counts the rest. So scale the number of listed calls of each method up to the
+  // real total.
   const share = queue.length === 0 ? 0 : waiting / queue.length;
   const turnedAwayShare = turnedAway.length === 0 ? 0 : turnedAwayCount / turnedAway.length;
   return [...labels]
@@ -373,7 +402,8 @@ function stepsOf(past: readonly AgedCall[]): Steps {
 export function sumOfSteps(all: readonly Steps[]): Steps {
   const total = (which: keyof Steps): number[] => {
     const totals = new Array<number>(STEPS).fill(0);
-    // Plain loops are used for speed. Building a list for each step took a quarter of the CPU time that an open dashboard costs.
+    // Plain loops are used for speed. Building an array for each ten-second interval took a quarter of the CPU time that an open dashboard
+    // costs.
     for (const steps of all) steps[which].forEach((value, step) => increase(totals, step, value));
     return totals;
   };
@@ -390,8 +420,9 @@ export function rateOf({ taken }: Steps): number {
 }
 
 /**
- * The locks per second during the wait of the oldest waiter. The usual average would include the idle time before a burst, and be too low.
- * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the history has dropped all holds of that time.
+ * How many calls per second have got the lock while the oldest waiter has been waiting. The ordinary average over 35 seconds would include
+ * the idle time before a burst, and be too low. Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the
+ * history no longer has the calls of that time.
  */
 function queueRateOf(
   past: readonly Hold[],

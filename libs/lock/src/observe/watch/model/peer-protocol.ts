@@ -6,8 +6,8 @@ import type { LockHolder } from '../../../contracts/lock-strategy.js';
  * then asks for the details of those keys (`KeysQuestion`). All times are ages: milliseconds before the response, by the clock of the
  * responding process.
  *
- * Processes with different versions of the library query each other, and a notice stores a `KeysAnswer`. So a new field must be optional,
- * and an existing field must keep its meaning.
+ * Processes with different versions of the library query each other, and some strategies write a `KeysAnswer` to the store. So a new field
+ * must be optional, and an existing field must keep its meaning.
  */
 
 export type Question = SummaryQuestion | KeysQuestion;
@@ -19,21 +19,27 @@ export interface SummaryQuestion {
   /** Part of a key, method, server or trace id. Ignored if `which` is `troubled`. */
   readonly search?: string;
   readonly limit: number;
-  /** For `troubled`: whether to report long holds too. That is needed if only the store knows whether other processes wait for them. */
+  /**
+   * If `which` is `troubled`: whether to also report the locks that have been held for over a second, even without a waiter. That is needed
+   * if only the store knows whether other processes wait for them.
+   */
   readonly withHeld?: boolean;
   /**
-   * For `troubled`: true if the asking process learns of every long hold anyway. A call that found a key busy then needn't draw attention
-   * to the key.
+   * If `which` is `troubled`: true if the asking process learns of all held locks anyway, for example because the store lists them. The
+   * responding process then doesn't rank a key as urgent just because one of its calls found the key busy.
    */
   readonly knowsHolders?: boolean;
-  /** How many of its oldest long holds the process should report, whether or not calls wait for them. */
+  /**
+   * How many of the locks that it has held for over 30 seconds the process should report, the oldest first, whether or not calls wait for
+   * them.
+   */
   readonly oldest?: number;
 }
 
 export interface KeysQuestion {
   readonly about: 'keys';
   readonly keys: readonly string[];
-  /** Whether to report other keys of the same templates, too. */
+  /** Whether to report other keys of the same key templates too, such as `stock:8` for `stock:7`. */
   readonly siblings: boolean;
   /** Whether to report only what is needed to detect trouble. This keeps the response small when there are many keys. */
   readonly isBrief?: boolean;
@@ -48,22 +54,31 @@ export interface Answer {
 }
 
 export interface Summary extends Answer {
-  /** How far the process's history goes back. */
+  /** How many milliseconds of call history the process has. */
   readonly age?: number;
-  /** How many calls have failed since the store last responded. `failingFor` is the age of the first of those failures. */
+  /** How many calls have failed since the store last responded. `failingFor` says how many milliseconds ago the first of them failed. */
   readonly failures: number;
   readonly failingFor?: number;
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
-  /** The keys with their weights (see `key-ranking.ts`), the worst first. */
+  /**
+   * The keys that fit the question, the most urgent first. `weight` is the urgency score: highest for a lost lock, then for a long wait
+   * (see `key-ranking.ts`).
+   */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
-  /** Whether, in the last minute, the process's history had no room for a key that a call found busy. Only for `troubled`. */
+  /**
+   * Whether the process has had to forget a key that a call found busy in the last minute, because its history was full. A stuck lock may
+   * then be missing from `keys`. Set only if the question asks for `troubled` keys.
+   */
   readonly hasDroppedKeys?: boolean;
-  /** Only if the question has `oldest`. */
+  /** The locks that the process has held for over 30 seconds, the oldest first. Sent only if the question has the field `oldest`. */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
-  /** The oldest of the keys that `moreLongHolds` counts. Other processes may report the same keys, and each must be counted once. */
+  /**
+   * The names of further keys that the process has held for over 30 seconds, the oldest first. `moreLongHolds` already counts them. The
+   * names let the asking process count a key only once if several processes hold it.
+   */
   readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
 }
@@ -77,7 +92,7 @@ export interface LongHold {
 
 export interface TemplateSummary {
   readonly template: string;
-  /** Whether the template's calls skip their work when the lock is busy. */
+  /** Whether the calls with this key template skip their work when the lock is busy. */
   readonly isJob: boolean;
   /** The method of a job. */
   readonly label?: string;
@@ -87,9 +102,15 @@ export interface TemplateSummary {
   readonly longestWait: number;
   /** For how long this process has been the leader (`LockService.lead`). */
   readonly leads?: number;
-  /** This and `runs` are empty unless the question is about `troubled` keys. */
+  /**
+   * How much the key template was used in each ten seconds of the last 15 minutes. This field and `runs` are empty unless the question asks
+   * for `troubled` keys.
+   */
   readonly steps: Steps;
-  /** The waiting times, and in `holds` the holding times, in the format of `Durations.pairs`. */
+  /**
+   * Histograms of how long calls waited for the lock (`waits`) and held it (`holds`). Each is a flat list from `Durations.pairs`: bucket,
+   * count, bucket, count, and so on.
+   */
   readonly waits: readonly number[];
   readonly holds: readonly number[];
   /**
@@ -97,21 +118,26 @@ export interface TemplateSummary {
    */
   readonly runs: readonly AgedCall[];
   readonly lastSuccess?: AgedCall;
-  /** When runs of the last 15 minutes failed or were interrupted. */
+  /** For each run of a job that failed or was interrupted in the last 15 minutes, how many milliseconds ago it ended. */
   readonly failures?: readonly number[];
-  /** When a job was skipped because another process had it. Only with `withHeld`. */
+  /**
+   * How many milliseconds ago this process skipped the job because another process had its lock. Sent only if the question has `withHeld`.
+   */
   readonly elsewhere?: readonly number[];
 }
 
 /** The activity of fifteen minutes in steps of ten seconds, the oldest first. A list that has only zeros, as most do, is sent empty. */
 export interface Steps {
   readonly taken: readonly number[];
-  /** How many calls were waiting at the same time in each step, on average. */
+  /** How many calls were waiting at the same time in each ten-second interval, on average. */
   readonly waited: readonly number[];
   readonly turnedAway: readonly number[];
 }
 
-/** A past hold, or the wait of a call that didn't get the lock. `from` and `to` are the ages of its start and its end. */
+/**
+ * The period in which a past call held a lock, or waited for it in vain. `from` and `to` say how many milliseconds ago the period started
+ * and ended.
+ */
 export interface AgedCall {
   readonly label: string;
   readonly from: number;
@@ -126,15 +152,23 @@ export interface AgedCall {
 
 export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
-  /** Only in a notice: the name of the strategy. */
+  /** The name of the strategy. Set only in a notice, which is a report that a process writes to the store because it can't be queried. */
   readonly strategy?: string;
-  /** Only in a notice: how many more keys the process has held for seconds than it reports. Absent if the store lists all locks anyway. */
+  /**
+   * How many further keys the process has held for seconds, but has left out of the reports that it writes to the store. Absent in a
+   * response to a query, and if the store lists all locks anyway.
+   */
   readonly unreportedHolds?: number;
-  /** Only in a notice: whether the process's calls wait for more keys than the process can post notices for. */
+  /**
+   * Whether the process's calls wait for more keys than the process may write reports about to the store. Absent in a response to a query.
+   */
   readonly hasDroppedKeys?: boolean;
 }
 
-/** See `ListedLock.starves`. */
+/**
+ * Describes a connection pool that slow locked calls use up: `holders` is the number of those calls, and `calls` the number of other calls
+ * that got no connection.
+ */
 export interface StarvationCounts {
   readonly holders: number;
   readonly calls: number;
@@ -148,21 +182,30 @@ export interface KeyReport {
   /** Whether `holdAtLeast` of a call that has ended still keeps others out. */
   readonly isClosed?: boolean;
   readonly waiting: number;
-  /** The longest wait first. */
+  /** The process's calls that wait for the key, the longest wait first. */
   readonly waiters: readonly WaiterReport[];
-  /** The holds of the last 15 minutes. A job adds its last run and its last success, however old. */
+  /**
+   * The calls that have held the key in the last 15 minutes. For a job, this also has the last run and the last successful run, however
+   * old.
+   */
   readonly past: readonly AgedCall[];
   /** Whether `past` goes back 15 minutes. */
   readonly isComplete: boolean;
-  /** Present if calls have waited for the key, or if the key's template has no placeholders. */
+  /**
+   * How much the key was used in each ten seconds of the last 15 minutes. Present only if calls have waited for the key, or if its key
+   * template has no placeholders.
+   */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
-  /** For how long every call of the process has found the key busy. */
+  /** For how many milliseconds all attempts of the process to get the key have found it busy. */
   readonly refusedFor?: number;
-  /** Other keys that this key's holders wait for. The age is 0 for a current wait, and otherwise says when the wait timed out. */
+  /**
+   * Other keys that this key's holders wait for. `age` is 0 for a current wait, and otherwise says how many milliseconds ago the wait timed
+   * out.
+   */
   readonly awaited?: readonly (readonly [key: string, age: number])[];
   readonly lost?: AgedCall;
-  /** Whether every loss of the key was a forced release. */
+  /** If holders have lost this lock: whether that was always because of `forceRelease()`. */
   readonly isForced?: boolean;
   /** Set if the key's holder is one of the slow calls that use up the process's connection pool. */
   readonly starves?: StarvationCounts;
@@ -170,9 +213,15 @@ export interface KeyReport {
   readonly waiterStarves?: StarvationCounts;
   /** Whether the key's calls wait for a connection, because slow calls of other keys use up the pool. */
   readonly isStarved?: boolean;
-  /** Only in a notice, whose reader may not know the template: see `TemplateStats.normalHold`. */
+  /**
+   * For how many milliseconds this kind of lock is normally held (see `TemplateStats.normalHold`). Set only in a report that is written to
+   * the store, because its reader may have no statistics of its own for the key.
+   */
   readonly normalHold?: number;
-  /** Set by the process that reads a notice, to mark that the report is some seconds old. */
+  /**
+   * True if this report was read from the store, where its process wrote it some seconds ago, so it may be outdated. The reading process
+   * sets this field.
+   */
   readonly isNotice?: boolean;
   readonly siblings: readonly (readonly [key: string, past: readonly AgedCall[]])[];
 }
@@ -250,7 +299,7 @@ export function matchesShape<Example>(answer: unknown, example: Example): answer
   if (typeof answer !== typeof example || Array.isArray(answer) !== Array.isArray(example)) return false;
   if (typeof example !== 'object' || example === null) return true;
   if (Array.isArray(answer) && answer.length === 0) return true;
-  // Of a list, only the first item is checked, because the same code wrote all items.
+  // In an array, only the first item is compared with the example, because the same code wrote all items.
   return Object.entries(example).every(([name, part]) =>
     matchesShape((answer as Readonly<Record<string, unknown>> | null)?.[name], part),
   );

@@ -8,10 +8,10 @@ import { HELD_AT_LEAST } from '../../../contracts/lock-strategy.js';
 import type { LockView } from './lock-view.js';
 import { wasReleased } from './formatting.js';
 
-/** A hold counts as stuck once it has lasted longer than this, and longer than three normal holds. */
+/** A holder counts as stuck once it has had its lock for longer than this, and for more than three times the lock's normal holding time. */
 export const MIN_STUCK_MS = 30_000;
 const STUCK_FACTOR = 3;
-/** A lock counts as crowded when calls wait longer than this, and longer than two normal holds. */
+/** A lock counts as crowded when calls wait longer than this, and more than twice the lock's normal holding time. */
 export const MIN_CROWDED_MS = 1_000;
 const CROWDED_FACTOR = 2;
 const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded'];
@@ -19,7 +19,7 @@ const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded
 /**
  * Returns the locks that are in trouble, the worst first. Each lock is followed by the locks that are stuck behind it.
  *
- * @param strategies - for each strategy, its lock views by key
+ * @param strategies - for each strategy, the state of its locks by key
  */
 export function findTroubled(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
   const found = strategies.flatMap((views) =>
@@ -52,7 +52,7 @@ export function findTroubled(...strategies: readonly ReadonlyMap<string, LockVie
 
 /**
  * Sorts all locks by importance, so that a truncated list keeps those that matter. Locks in trouble come first, then those with the most
- * waiters, then the oldest long holds, and then leaders.
+ * waiters, then those that have been held for over 30 seconds, the oldest first, and then the locks of leaders.
  */
 export function sortWorstFirst(...strategies: readonly ReadonlyMap<string, LockView>[]): readonly LockView[] {
   const worst = findTroubled(...strategies);
@@ -70,7 +70,10 @@ export function sortWorstFirst(...strategies: readonly ReadonlyMap<string, LockV
   return [...worst, ...others];
 }
 
-/** The age of a lock's oldest hold, if that is over 30 seconds and the holder is no leader. Otherwise 0. */
+/**
+ * For how many milliseconds the oldest holder has had the lock. Returns 0 if that is 30 seconds or less, or if the holder is a leader,
+ * which keeps its lock on purpose.
+ */
 export function longHoldOf({ holders, isLed }: LockView): number {
   const age = Math.max(...holders.map(({ held = 0 }) => held));
   return isLed !== true && age > MIN_STUCK_MS ? age : 0;
@@ -78,7 +81,7 @@ export function longHoldOf({ holders, isLed }: LockView): number {
 
 /**
  * Whether the store must be queried to tell if a lock is stuck. That is the case if no process reports the lock's holder, or if the lock
- * has a long hold and no process reports a waiter.
+ * has been held for far too long, and processes that weren't queried may be waiting for it.
  *
  * @param isAlone - whether there may be other processes that were not queried
  */
@@ -104,7 +107,8 @@ function hasLeaderCandidate({ queue }: LockView): boolean {
 
 function troubleOf(view: LockView): LockTrouble | undefined {
   if (isWanted(view) && isStuck(view)) return 'stuck';
-  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from a loss. Both show as lost.
+  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from any other loss of its lock. Both
+  // show as lost.
   if (view.isLost) return 'lost';
   return isCrowded(view) ? 'crowded' : undefined;
 }
@@ -132,11 +136,12 @@ function stuckBehind(
 
 /**
  * Whether other calls need the lock: a call waits for the lock or for its holder's connection, or has timed out or been skipped within the
- * last minute. A long hold that hinders nobody is never shown as stuck.
+ * last minute. A lock that no other call needs is never shown as stuck, however long it is held.
  */
 function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: LockView): boolean {
   if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT_MS)) return true;
-  // Skipped calls count only if the job's usual duration is known. During the job's first run after a deployment, it isn't.
+  // A job's skipped runs count as needing the lock only if the job's usual duration is known. Otherwise a long first run after a deployment
+  // would look stuck.
   return (
     (usualHold ?? normalHold) !== undefined &&
     waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT_MS))
@@ -144,8 +149,8 @@ function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts =
 }
 
 /**
- * Like `isWanted`, but also true if a call has waited recently. That bridges the moment after one waiter got the lock and before the next
- * comes.
+ * Whether other calls need the lock now, or have waited for it in the last minute. Counting past waits keeps the result stable in the
+ * moment after one waiter has got the lock, and before the next one arrives.
  */
 function isContended(view: LockView): boolean {
   return isWanted(view) || view.activity.waited.slice(-RECENT_MS / STEP).some((calls) => calls > 0);
@@ -159,9 +164,9 @@ function isStuck(view: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
   if (view.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // The store doesn't know the age of another server's hold with `quorumLock()`, or with `typeormLock()` on MySQL and MariaDB. The age is
-  // then taken to be the time for which calls have waited or found the lock busy, without any call getting it. Skipped jobs don't count
-  // here.
+  // With `quorumLock()`, or `typeormLock()` on MySQL and MariaDB, the store doesn't know for how long another server has held a lock.
+  // Estimate that as the time for which calls have waited or found the lock busy, without any call getting it. The skipped runs of jobs
+  // don't count here.
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
@@ -177,8 +182,9 @@ function isCrowded(view: LockView): boolean {
 }
 
 /**
- * Whether a holder visibly blocks other calls, although it doesn't count as stuck yet. After some slow calls, and in a job's first run, a
- * hang takes minutes to count as stuck. Meanwhile the dashboard must not say that all is well.
+ * Whether a holder visibly blocks other calls, although it doesn't count as stuck yet. A hang can take minutes to count as stuck, if
+ * earlier slow calls have raised the lock's normal holding time, or in a job's first run. Meanwhile the lock is shown as crowded, so that
+ * the dashboard doesn't say that all is well.
  */
 function isBlocking({
   holders,
@@ -195,7 +201,8 @@ function isBlocking({
   if (timeouts.some(({ to }) => to < Math.min(held, RECENT_MS))) return true;
   if (waiting > 0 && held > MIN_STUCK_MS && (held > normalHold || longestWait(waiters) > MIN_STUCK_MS))
     return true;
-  // Other servers always skip the tick that started this run. Only the skip of a later tick is a sign of a hang.
+  // When one server starts a scheduled job, all other servers skip that run, which is normal. So only a skip that came over 30 seconds
+  // after the job's start is a sign of a hang.
   const skips = usualHold === undefined ? waiters.flatMap(({ turnedAway }) => turnedAway) : [];
   return skips.some((age) => age < Math.min(held - MIN_STUCK_MS, RECENT_MS));
 }
