@@ -25,9 +25,12 @@ import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
 export class TransactionsOfCall implements CallTransactions {
   /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
   private lockTransaction: Transaction | undefined;
-  /** The one stand-in for all of the call's locks that are transactions of a custom strategy. */
+  /**
+   * A `Transaction` object without a connection, which represents the transactions of all the call's locks from a custom strategy. The
+   * library can't see those transactions, but needs an object that tracks the nested calls until the commit.
+   */
   private standIn: Transaction | undefined;
-  /** The transactions in which the call's work has run, each with the call's level there. */
+  /** The transactions in which the call's work has run. Each maps to the call's level there: the whole transaction, or a savepoint. */
   private readonly levels = new Map<Transaction, Level>();
 
   constructor(
@@ -88,7 +91,8 @@ export class TransactionsOfCall implements CallTransactions {
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
     const runToCommit = async (transaction: Transaction): Promise<T> => {
-      // A lost lock must fail the transaction. If the transaction is the call's own lock, `runInLock` has arranged that already.
+      // Fails the transaction if the call loses a lock. If the transaction is itself the call's lock, as with `typeormLock()`, `runInLock`
+      // has arranged that already.
       if (transaction !== this.lockTransaction || transaction === this.standIn)
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
@@ -111,7 +115,8 @@ export class TransactionsOfCall implements CallTransactions {
       return result;
     } catch (error) {
       await standIn?.end(false);
-      // If the lock is lost, the transaction ends while the method still runs. This waits for the method, whose own error wins.
+      // If the lock is lost, the transaction is rolled back while the locked method still runs. This waits for the method to end. If the
+      // method throws, the caller gets the method's error instead of this one.
       await running;
       throw error;
     } finally {
@@ -130,7 +135,8 @@ export class TransactionsOfCall implements CallTransactions {
       return entered.runCall(() => this.runIn(entered, work));
     }
     const transaction = entered ?? (this.standIn ??= this.newStandIn());
-    // The transaction notices by itself if its own lock is lost. It must be told if another lock of the call is lost, or `holdAtMost` ends.
+    // Fails the transaction when the call's signal aborts. A transaction that is itself a lock notices the loss of that lock, but not that
+    // another lock of the call is lost, or that `holdAtMost` has run out.
     if (
       this.lockTransaction === undefined &&
       (call.holds.length > 1 || call.options.holdAtMost !== undefined)
@@ -179,7 +185,8 @@ export class TransactionsOfCall implements CallTransactions {
 }
 
 /**
- * The request that `LockTransactions.run` gets. Its signal is created on demand, because a lock that is itself the transaction needs none.
+ * The argument that `LockTransactions.run` gets for one locked call. The `signal` is a getter, so the call's `AbortSignal` is created only
+ * if it is read. A lock that is itself the transaction, as with `typeormLock()`, needs no signal.
  */
 class RequestOfCall implements TransactionRequest {
   /** The getter is defined on each instance, not on the prototype, so that a copy such as `{ ...request }` has the signal too. */
@@ -207,8 +214,9 @@ class RequestOfCall implements TransactionRequest {
 }
 
 /**
- * The tokens that the call writes as fences. A lock that is itself a transaction needs no fence. A token that counts in one process only,
- * as with `memoryLock()`, means nothing to other processes, and is left out too.
+ * The fencing tokens that the call writes into the lock table, so that the database can reject a holder that has lost its lock. Two kinds
+ * of lock are left out: a lock that is itself a transaction needs no such check, and a token that counts in one process only, as with
+ * `memoryLock()`, means nothing to other processes.
  */
 function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
   const fences: TransactionFence[] = [];
@@ -222,7 +230,8 @@ function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
 }
 
 /**
- * The transaction whose frame is directly around the running code. A built-in data layer enters that frame before it runs a call's work.
+ * The transaction that a built-in data layer has just begun or joined for the running call. Such a layer makes the transaction the
+ * innermost entry of the async context before it runs the call's work. Undefined with a custom strategy or `LockTransactions`.
  */
 function justEntered(): Transaction | undefined {
   const frame = currentFrame();

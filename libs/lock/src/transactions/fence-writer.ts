@@ -1,6 +1,7 @@
 /**
- * Writes the fences of a transactional call before its method runs, so that the database rejects a holder that has lost its lock. TypeORM
- * and all other clients share this code, and supply only a {@link FenceWriter}. `sql/fence.ts` reads the responses.
+ * Writes the fencing tokens of a call's locks into the lock table (the **fences**), before the method of a transactional call runs. The
+ * database then rejects a holder that has lost its lock. TypeORM and all other clients share this code, and supply only a {@link
+ * FenceWriter}. `sql/fence.ts` reads the responses.
  */
 import { confirmLease } from '../contracts/internal/lease-confirmation.js';
 import { addAdvice, LockError, LockUnavailableError } from '../contracts/lock-error.js';
@@ -48,9 +49,10 @@ export async function writeFences(
     const rows = await write(stored);
     group.forEach((fence, index) => checkFence(fence, rows[index], writer.strategy));
     for (const { key } of group) writer.purge.wrote(key);
-    // A purge may have deleted the row of a later holder, so a fence with an old token proves nothing, and the store must confirm the lock.
+    // Collects the locks that the lock store must confirm. The cleanup of old rows in the lock table may have deleted the row of a later
+    // holder, so the successful write of an old token proves nothing.
     // The tokens of `redisLock()` and `sqlLock()` show their age: they are whole numbers below 2^53, close to the microseconds since 1970.
-    // If a custom strategy's tokens are no such timestamps, every fence is doubtful, and every call queries its store.
+    // If a custom strategy's tokens are no such timestamps, every token counts as old, and every call queries its store.
     doubtful.push(...group.filter((fence, index) => mayHaveLostRow(fence, rows[index])));
   }
   if (doubtful.length > 0) await confirmFences(doubtful);

@@ -1,6 +1,6 @@
 /**
- * Maps a handle, such as a `tx` or a manager, to its transaction and savepoint. So a locked method that gets a handle as an argument can
- * join that transaction, even if no frame of the transaction is around the call.
+ * Maps a handle, such as a `tx` or an entity manager, to its transaction and savepoint. So a locked method that gets a handle as an
+ * argument can join that transaction, even if the async context doesn't show the transaction.
  */
 import { isProxy } from 'node:util/types';
 import { attempt, ownValue } from '../utils/provider-proxies.js';
@@ -10,7 +10,7 @@ import type { Placement } from '../core/context/ambient-contexts.js';
 import type { Level } from './state/transaction-level.js';
 import type { Transaction } from './state/transaction.js';
 
-/** An open transaction, and the savepoint in it that a handle was made for. */
+/** The open transaction that a `tx` or entity manager belongs to, and its savepoint if it was made for one. */
 export interface HandleTarget {
   readonly transaction: Transaction;
   readonly savepoint?: Level | undefined;
@@ -40,10 +40,16 @@ class HandleRegistry extends GivenObject {
   }
 }
 
-/** The handles of all transactions. A manual transaction, or one that an ORM's hook reports, has no frame, so only its handle shows it. */
+/**
+ * Finds the transaction of a `tx` or entity manager. The library's async context doesn't show a transaction that was begun without a
+ * callback, or that an ORM's hook reports, so this is the only way to find those.
+ */
 export const handleRegistry = processGlobal('carriers', () => HandleRegistry);
 
-/** The level in which a query through a handle runs: the handle's savepoint, unless the running code is in a savepoint further inside. */
+/**
+ * The transaction or savepoint in which a query through a `tx` or entity manager runs. That is the one which the object was made for,
+ * unless the running code is in a savepoint further inside.
+ */
 export function levelOf({ transaction, savepoint }: HandleTarget): Level {
   const { level } = transaction;
   const own =
@@ -51,7 +57,10 @@ export function levelOf({ transaction, savepoint }: HandleTarget): Level {
   return own === undefined || level.isInside(own) || level.enclosing?.isInside(own) === true ? level : own;
 }
 
-/** Runs work in the level of a handle ({@link levelOf}), even if the caller has another async context, as the callback of a stream has. */
+/**
+ * Runs work in the transaction or savepoint of a `tx` or entity manager ({@link levelOf}), even if the caller has another async context, as
+ * the callback of a stream has.
+ */
 export function runInHandleTarget<T>(target: HandleTarget, work: () => T): T {
   const { transaction } = target;
   const level = levelOf(target);
@@ -61,8 +70,8 @@ export function runInHandleTarget<T>(target: HandleTarget, work: () => T): T {
 }
 
 /**
- * Returns a function that runs work in the level of a handle ({@link levelOf}). Undefined if the running code is in that level already, or
- * if the transaction is over.
+ * Returns a function that runs work in the transaction or savepoint of a `tx` or entity manager ({@link levelOf}). Returns undefined if the
+ * running code is there already, or if the transaction is over.
  */
 export function placeIn(target: HandleTarget): Placement | undefined {
   const { transaction } = target;

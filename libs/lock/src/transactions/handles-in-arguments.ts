@@ -32,7 +32,10 @@ function valuesOf(arg: unknown): readonly unknown[] {
   return names.map((name): unknown => Object.getOwnPropertyDescriptor(arg, name)?.value);
 }
 
-/** Counts the prototypes instead of comparing with `Object.prototype`, because each realm, such as a Jest sandbox, has its own. */
+/**
+ * Whether the object is a plain one, such as `{ manager }`. This counts the prototypes instead of comparing with `Object.prototype`,
+ * because each realm, such as a Jest sandbox, has its own.
+ */
 function isPlain(object: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(object);
   return prototype === null || Object.getPrototypeOf(prototype) === null;

@@ -9,7 +9,10 @@ import { addContext } from '../core/context/ambient-contexts.js';
 import type { ConnectedCall, PoolMonitor } from './state/pool-monitor.js';
 import { isLevelFrame, type Transaction } from './state/transaction.js';
 
-/** The calls that have started the running code. They need an async context of their own, because outside work has left their frames. */
+/**
+ * The transactional calls that have started the running code, as through `outsideLocks()`. The list has an async context of its own,
+ * because `outsideLocks()` clears the library's main one.
+ */
 const { startingCalls } = processGlobal('outside-work', () => ({
   startingCalls: new AsyncLocalStorage<readonly ConnectedCall[]>(),
   context: addContext({ leave }),
@@ -39,7 +42,8 @@ export function runStartedBy<T>(calls: readonly ConnectedCall[], work: () => T):
 }
 
 /**
- * Binds work to the calls that have started the running code. The work then counts as started by them, in whichever async context it runs.
+ * Binds a function to the transactional calls that have started the running code. The function then counts as work of those calls when the
+ * connection pool is monitored, in whichever async context it runs.
  */
 export function bindStartingCalls<T>(work: () => T): () => T {
   const calls = startingCalls.getStore() ?? [];
@@ -56,9 +60,9 @@ export function isInEndHook(pool: PoolMonitor): boolean {
 }
 
 /**
- * Call this when the running code is about to need a connection. If an end hook has started the code, the hook's call may keep its
- * connection only to wait for this code. That call then gives its connection up: at once if calls have all connections, and otherwise once
- * the pool stands still.
+ * Call this when the running code is about to need a connection of the pool. The code may have been started by a hook that runs after a
+ * transaction's commit or rollback, while the hook's call keeps its connection only to wait for this code. That call then gives its
+ * connection up: at once if transactional calls have all connections, and otherwise once the pool has given out none for a while.
  *
  * @param waits - tells whether the running code is still waiting for a connection
  */

@@ -37,8 +37,8 @@ export class TransactionCoordinator implements Coordinator {
     isTransactional: (call: CallSpec) => boolean,
     defaults?: LockDefaults,
   ): Promise<T> {
-    // The call's argument is a transaction that the library has rolled back, and the caller doesn't know that yet. The call would begin a
-    // transaction of its own, and store one part of the work while the caller's part is lost.
+    // Rejects a transactional call whose argument is a transaction that the library has rolled back, while the caller doesn't know that
+    // yet. Otherwise the call would begin a transaction of its own, and store one part of the work while the caller's part is lost.
     const failed = call.args && findFailedTransaction(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
     const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
@@ -69,8 +69,8 @@ function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): 
   const { args = [], eventSource, batch } = call;
   const target = findHandleTarget(args);
   if (target !== undefined) return [target];
-  // A transaction inside an argument is not joined by an event's handler, because the sender doesn't wait for the handler. A batch doesn't
-  // join it either, because a batch does the work of several callers.
+  // An event handler doesn't join a transaction that is nested in an argument, as in `{ manager }`, because the sender doesn't wait for the
+  // handler. A batch doesn't join it either, because a batch does the work of several callers.
   if (eventSource !== undefined || batch !== undefined) return [];
   const inside = findNestedHandles(args);
   return inside.length > 0 && isTransactional(call) ? inside : [];

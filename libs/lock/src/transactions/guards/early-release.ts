@@ -12,7 +12,8 @@ import { levelsAround, type Transaction } from '../state/transaction.js';
 import { loadWriteTest, CERTAIN_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
 
 /**
- * The error for such a write. The call and the transaction fail too, because a method that catches the error would go on without the write.
+ * Returns an error if a locked call writes in a transaction that began before the call's lock, and the lock would be released before the
+ * commit. The call and the transaction fail too, because a method that catches the error would go on without the write.
  */
 export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const { own } = sent;
@@ -20,7 +21,8 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   // Times tell whether the transaction or the lock came first. The async context can't tell, because a locked method may begin the
   // transaction in `outsideLocks()`.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
-  // A lock ends early if it ends with its call, or with a younger transaction of the application that keeps the lock.
+  // Tells whether the hold's lock is released before the written transaction ends. That is so if the lock ends with its call, or if another
+  // transaction of the application keeps the lock, and began later than the written one.
   const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
     const keepingTransaction = first.transaction as Transaction | undefined;
     if (keepingTransaction?.root !== first.owner) return first.owner === call;

@@ -62,8 +62,9 @@ export function oldSnapshotError(label: string, key: string): LockConfigurationE
 }
 
 /**
- * Inside a locked call, `db.transaction('SERIALIZABLE', …)` becomes a savepoint, and a savepoint has the isolation level of its
- * transaction. Code that requests a stricter level relies on that level, so the code must not run without it.
+ * Throws if a nested transaction requests a stricter isolation level than it can get. Inside a locked call, `db.transaction('SERIALIZABLE',
+ * …)` becomes a savepoint, and a savepoint has the isolation level of its transaction. Code that requests a stricter level relies on that
+ * level, so the code must not run without it.
  *
  * @param wanted - the level of the nested transaction, in any client's spelling
  * @param actual - the level of the transaction around it. Undefined counts as READ COMMITTED.

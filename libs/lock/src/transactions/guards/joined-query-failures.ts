@@ -16,24 +16,33 @@ import { effectOf } from '../../sql/statement-effects.js';
 import { rollbackExtentOf, databaseTextOf } from '../state/statement-failures.js';
 import type { Transaction } from '../state/transaction.js';
 
-/** The most distinct reads that are remembered. This limits the memory of a transaction that only reads. */
+/**
+ * The most distinct SELECTs that are remembered per transaction because they call a function, which may have written. This limits the
+ * memory of a transaction that only reads.
+ */
 const MAX_READS = 1_000;
 
 /**
- * The first reads are remembered with their whole text, up to this many characters in all. Only later reads are shortened with
- * {@link namesIn}, because that costs about 30 microseconds per read.
+ * How many characters of SQL are remembered in full, for the SELECTs of one transaction that call a function. Of later SELECTs, only the
+ * names in their text are kept ({@link namesIn}). The first ones aren't shortened, because that costs about 30 microseconds per query.
  */
 const MAX_WHOLE_CHARS = 20_000;
 
 interface Failure {
   readonly error: unknown;
-  /** Set if the query has joined from the injected client. Undefined if it was sent through the transaction's own handle. */
+  /**
+   * Set if the failed query was sent on the injected client, and the library has moved it into the transaction. Undefined if the query was
+   * sent through the transaction's own `tx` or manager.
+   */
   readonly joined?: { readonly label: string; readonly statement: Statement };
 }
 
 /** Tracks the writes and failed queries of one transaction that the application has begun on PostgreSQL. */
 export class JoinedFailures {
-  /** The number of writes that were sent. Counting stops at two: one write may be the failed query, and a second proves a lost write. */
+  /**
+   * The number of writes that the transaction has sent. Counting stops at two: a single write may be the failed query itself, but two prove
+   * that an aborted transaction has lost a write.
+   */
   private writes = 0;
   /** The reads that call a function, and so may have written. Maps each read's text, or the names in it, to how often it was sent. */
   private readonly possiblyWritingReads = new Map<string, number>();
@@ -44,7 +53,10 @@ export class JoinedFailures {
 
   constructor(private readonly transaction: Transaction) {}
 
-  /** Whether a joined query is to blame for lost writes, if PostgreSQL has aborted the transaction. */
+  /**
+   * Whether writes are lost by the library's doing, if PostgreSQL has aborted the transaction. That is so if the failed query is one that
+   * the library has moved into the transaction from the injected client, and another statement has written.
+   */
   get mayLoseWrites(): boolean {
     const joined = this.failure?.joined;
     if (joined === undefined) return false;
@@ -73,7 +85,10 @@ export class JoinedFailures {
     }
   }
 
-  /** Sends a query that has joined from the injected client, and records its failure. The caller already has the connection. */
+  /**
+   * Sends a query that the library has moved into the transaction from the injected client, and records the query's failure. The caller
+   * already has the connection.
+   */
   async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const { link, firstLabel = 'a locked call' } = this.transaction;
     const call = holderAround(currentFrame());
@@ -95,7 +110,8 @@ export class JoinedFailures {
 
   noteFailure(error: unknown, joined?: Failure['joined']): void {
     const last = this.failure?.error;
-    // "Current transaction is aborted" only follows from an earlier failure. The engine of Prisma 6 has that code only in its message.
+    // Ignores PostgreSQL's "current transaction is aborted", which only follows from an earlier failure. The message is searched too,
+    // because the engine of Prisma 6 has the error code only there.
     const isRefusal =
       hasCode(error, IN_FAILED_TRANSACTION) || errorText(error).includes(`"${IN_FAILED_TRANSACTION}"`);
     // A client's own error, as for a wrong argument, aborts nothing. So it must not replace an earlier error of the server.
@@ -107,7 +123,8 @@ export class JoinedFailures {
   /**
    * Called when the application commits a transaction that PostgreSQL has aborted.
    *
-   * @throws {LockConfigurationError} a joined query is to blame, and writes are lost.
+   * @throws {LockConfigurationError} writes are lost, and the failed query is one that the library has moved into the transaction from the
+   *   injected client.
    */
   refuseCommit(): void {
     const { failure, transaction } = this;

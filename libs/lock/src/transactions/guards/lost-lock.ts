@@ -35,8 +35,9 @@ export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise
 }
 
 /**
- * The COMMIT of a transaction that the application has begun stores all its writes, so the COMMIT may be the call's first write. The writes
- * count as stored even if the COMMIT fails, because only the response may have been lost.
+ * Sends the COMMIT of a transaction that the application has begun, unless a locked call around it has lost its lock and has stored nothing
+ * yet. The COMMIT stores all writes of the transaction, so it may be the call's first write. The writes count as stored even if the COMMIT
+ * fails, because only the response may have been lost.
  */
 export function commitUnlessFirstWrite<T>(
   sent: Omit<SentStatement, 'statement'>,
@@ -52,7 +53,8 @@ export function commitUnlessFirstWrite<T>(
 }
 
 function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
-  // A strategy may keep its locks in the application's database. Its statements, such as the release, are no writes of the call.
+  // A lock strategy may keep its locks in the application's database. The strategy's own statements, such as the DELETE that releases a
+  // lock, don't count as writes of the locked call.
   if (currentFrame()?.isStoreRequest === true) return [];
   return callsAround().filter((call) => !call.isDone && !writesOf(call).hasCertainWrite(joined));
 }

@@ -1,6 +1,7 @@
 /**
- * What the guards know about a statement. Most of it comes from the client. If the statement's text doesn't show whether it writes, as in
- * `SELECT create_order()`, the database is queried for its functions.
+ * Describes an SQL statement for the guards, the checks that decide whether the statement may be sent. Most of the description comes from
+ * the database client. If the statement's text doesn't show whether it writes, as in `SELECT create_order()`, the database is queried for
+ * its functions.
  */
 import type { Statement } from '../../contracts/data-layer.js';
 import { queryFunctionsIfAllowed, mayCall } from '../../sql/stored-function-lookup.js';
@@ -33,9 +34,9 @@ export interface ApplicationTransaction {
   readonly begunAt?: number;
   /** The library's object for the transaction. Undefined while the transaction can't keep a lock. */
   readonly transaction?: Transaction | undefined;
-  /** Whether another library, such as nestjs-cls, has begun this transaction on the client, and reports it as its own, too. */
+  /** Whether a library such as nestjs-cls has begun this transaction on the database client, so that both report the same transaction. */
   readonly isClaimed?: boolean;
-  /** The advice on how to get a locked method into this transaction, in the words of its client. */
+  /** A sentence for error messages, which tells the user how to get a locked method into this transaction with this database client. */
   readonly cure: string;
   /** If set, the COMMIT rejects with this error. This works even without a {@link transaction} object. */
   deferredError?: Error | undefined;

@@ -44,7 +44,10 @@ export interface FenceTable {
  */
 export class Snapshot {
   isTaken = false;
-  /** Whether the reads of locked calls get a locking clause. */
+  /**
+   * Whether the snapshot may be older than a lock. If so, the reads of locked calls get `LOCK IN SHARE MODE` to see the newest rows, or
+   * reject where that is impossible.
+   */
   isOld = false;
   /** The keys whose last holder may have written after the snapshot was taken. */
   private lateKeys: Set<string> | undefined;
@@ -52,7 +55,7 @@ export class Snapshot {
   /** The locked calls around the code that has begun the transaction. Their locks are older than the snapshot. */
   private readonly outerCalls = callsAround();
 
-  /** @param showsSql - whether the client can send the rewritten text that {@link admit} returns */
+  /** @param showsSql - whether the database client can send a rewritten SQL text, as {@link admit} returns it. Prisma can't. */
   constructor(
     private readonly transaction: Transaction,
     private readonly showsSql: boolean,
@@ -98,7 +101,8 @@ export class Snapshot {
       // inserts of two new keys would deadlock.
       return !mayBePurged && Number((await fences.write([{ ...fence, token: 0 }]))[0]?.['seen']) === 0;
     }
-    // An earlier call in this same transaction has written the row. That hides what the snapshot had, so nothing can be compared.
+    // The row has this token or a newer one, so an earlier call in this same transaction has written it. That write hides the snapshot's
+    // version of the row, so nothing can be compared, and the snapshot counts as outdated.
     if (Number(old['token']) >= fence.token) return false;
     const [newest] = await fences.read(`${select} FOR UPDATE SKIP LOCKED`);
     // The time is compared too, because one holder may write the same token in several transactions.
@@ -148,7 +152,8 @@ export class Snapshot {
     for (const { label, holds, options } of holders) {
       const key = holds.find(({ granted }) => this.lateKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
-      // A transactional call isn't advised to take the lock first. A stricter transaction inside the call's own would be rejected.
+      // The error advises "take the lock first" only if the call has no transaction of its own. Otherwise the user's REPEATABLE READ
+      // transaction would end up inside the call's READ COMMITTED one, and the library rejects that too.
       const hasOwn = Boolean(options.transaction) || holds.some(({ granted }) => granted.lease.transaction);
       const cure = hasOwn ? '' : ', or take the lock before it begins';
       throw this.transaction.level.refuse(
@@ -164,11 +169,11 @@ export class Snapshot {
 }
 
 /**
- * Lets the library's own statements work on the newest rows, if the library knows that the transaction has a snapshot. The application's
- * statements keep the server's check for rows that have changed since the snapshot.
+ * Rewrites the library's own statements, such as the write of a fencing token, so that the server doesn't reject them for a row that has
+ * changed since the transaction's snapshot. The application's statements keep that check of the server.
  *
- * If the library has not seen the snapshot being taken, its own statements keep that check too, because the method's reads would then get
- * no locking clause.
+ * Nothing is rewritten unless the library has seen the snapshot being taken. Otherwise the method's reads get no locking clause, and the
+ * server's check is the only protection against old rows.
  */
 export function pastSnapshot<T extends Statements>(
   statements: T,

@@ -14,14 +14,20 @@ import { refusalOfStrayWrite } from './stray-writes.js';
 
 export type { Ask, ApplicationTransaction, SentStatement } from './sent-statement.js';
 
-/** Checks a statement in the client's lowest sending method. A statement that comes from a gate was checked there, and is just sent. */
+/**
+ * Runs the guards on a statement, and sends it if they allow it. Call this from the database client's lowest sending method. A statement
+ * that has come through a transaction's queue was checked already by {@link sendToGate}, and is just sent.
+ */
 export function sendGuarded<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const node = currentFrame()?.node;
   if (node === undefined || (isSlot(node) && !node.isOver)) return send();
   return unlessRefused(refusalOfStrayWrite(sent), () => sendToGate(sent, send));
 }
 
-/** Checks a statement that enters a gate. It runs in its transaction, so it can't be a stray write, and that guard is skipped. */
+/**
+ * Runs the guards on a statement that is about to enter a transaction's queue, and sends it if they allow it. The guard against writes
+ * outside the call's transaction is skipped, because this statement runs inside.
+ */
 export function sendToGate<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   if (currentFrame() === undefined) return send();
   return unlessRefused(refusalOfEarlyRelease(sent), () => sendUnlessFirstWrite(sent, send));

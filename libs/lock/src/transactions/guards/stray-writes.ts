@@ -11,8 +11,8 @@ import { effectOf } from '../../sql/statement-effects.js';
 import type { SentStatement } from './sent-statement.js';
 
 /**
- * The error for a stray write. The call fails too, because a listener or logger may swallow the error, and the call would then succeed
- * without that row.
+ * Returns an error if a transactional call writes through its own database client, but outside its transaction, where a rollback would not
+ * undo the write. The call fails too, because a listener or logger may swallow the error, and the call would then succeed without that row.
  */
 export function refusalOfStrayWrite(sent: SentStatement): Error | undefined {
   if (sent.isFromClient === undefined || currentFrame()?.isStoreRequest === true) return undefined;

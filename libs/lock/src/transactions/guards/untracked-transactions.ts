@@ -7,8 +7,8 @@ import type { CallSpec } from '../../core/call/call-spec.js';
 import { levelAround } from '../state/transaction.js';
 
 /**
- * The error for a call that runs in an untracked transaction, or gets one as an argument. Undefined if the call needs no lock of its own
- * until the commit, for example because its lock is shared, or an outer call holds all its keys.
+ * Returns an error if a locked call runs in a transaction whose commit the library can't see, or gets one as an argument. Returns undefined
+ * if the call needs no lock of its own until the commit, for example because its lock is shared, or an outer call holds all its keys.
  */
 export function refusalInUntracked(
   { keys, label, options }: CallSpec,

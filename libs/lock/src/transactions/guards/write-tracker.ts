@@ -21,7 +21,10 @@ export class WriteTracker {
     return [...this.kept, ...(this.running?.values() ?? []), ...joined];
   }
 
-  /** Whether a certain write is already stored, or recorded for the given transaction. A further write then needs no record. */
+  /**
+   * Whether a statement that writes for sure, such as an UPDATE, is already stored, or is recorded for the given transaction. Further
+   * writes then need no record, because only a call's first write matters.
+   */
   hasCertainWrite(joined: Transaction | undefined): boolean {
     return (
       this.kept.has(CERTAIN_WRITE) ||

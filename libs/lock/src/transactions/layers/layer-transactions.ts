@@ -89,9 +89,9 @@ export class LayerTransactions extends LockTransactions {
   private readonly layers = new Map<string | undefined, FencedLayer>();
 
   /**
-   * @param find - returns the source of a data source, and throws if the application has no such data source
-   * @param lookUp - throws as `find` does, but patches nothing. It is absent for a custom layer, whose data source may be missing at
-   *   startup and work later.
+   * @param find - returns the library's state for the named data source, and throws if the application has no such data source
+   * @param lookUp - throws as `find` does, but doesn't patch the ORM. It is absent for a custom data layer, whose data source may be
+   *   missing at startup and work later.
    */
   constructor(
     private readonly user: DatabaseUser,
@@ -101,7 +101,8 @@ export class LayerTransactions extends LockTransactions {
   ) {
     super();
     try {
-      // Creating the default layer at once routes its queries from the start, also in a transaction that a locked call joins later.
+      // Creates the layer of the default data source at once, so that the library intercepts its queries from the start. That matters for a
+      // transaction which the application begins, and a locked call joins later.
       this.layerOf(undefined);
     } catch {
       // The default data source is missing. A call that wants a transaction there fails with the reason. Other calls don't need it.

@@ -33,8 +33,8 @@ interface Callback {
 const watched = processGlobal('watched-orms', () => new WeakMap<object, object>());
 
 /**
- * The transactions whose callbacks are around the running code, the outermost first. Such a transaction gets a frame only with its first
- * lock.
+ * The ORM transactions whose callbacks are around the running code, the outermost first. They have their own async context, because the
+ * library's main one shows such a transaction only once a locked call begins in it.
  */
 const callbacks = processGlobal('callbacks', () => new AsyncLocalStorage<readonly Callback[] | undefined>());
 
@@ -64,7 +64,7 @@ export class ObservedOrm implements AmbientContext {
     return ormsWithLayer.has(this.identity);
   }
 
-  /** Runs the callback of a transaction. */
+  /** Runs the callback of an ORM's transaction, and records in the async context that the callback's code is inside that transaction. */
   enter<T>(own: ObservedTransaction, work: () => T): T {
     const open = callbacks.getStore()?.filter((each) => !each.own.hasEnded) ?? [];
     return callbacks.run([...open, { orm: this, own }], work);
@@ -116,7 +116,7 @@ export class ObservedOrm implements AmbientContext {
   }
 }
 
-/** The transactions that were begun without a callback, by their `tx`. */
+/** Maps each `tx` that was begun without a callback, as by `await knex.transaction()`, to the object that tracks its transaction. */
 export const manualTransactionsByHandle = processGlobal(
   'begun-by-hand',
   () => new WeakMap<object, ObservedTransaction>(),

@@ -1,4 +1,7 @@
-/** One transaction of a client without a data layer. The library only follows its statements, and passes them to the guards. */
+/**
+ * Tracks one transaction of a database client that has no data layer (no adapter for `transaction: true`). The library neither queues nor
+ * rewrites its statements. It only observes them, and checks whether each may be sent.
+ */
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/response-rows.js';
 import type { SqlFamily } from '../../sql/sql-text-analysis.js';
@@ -37,7 +40,10 @@ export interface ObservedStatement extends SentStatement {
   readonly own?: ObservedTransaction | undefined;
 }
 
-/** Call this from the lowest sending method of a client. The library's own queries don't count as statements of the transaction. */
+/**
+ * Checks and sends a statement, and records it in the open transaction of its connection, if any. Call this from the lowest sending method
+ * of a database client. The library's own queries are not recorded.
+ */
 export function sendObserved<T>(sent: ObservedStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
   if (own?.isOpen === true && internalFrame() === undefined) return own.send(sent, send);
@@ -45,19 +51,22 @@ export function sendObserved<T>(sent: ObservedStatement, send: () => Promise<T>)
 }
 
 /**
- * A transaction that the application has begun, and whose queries pass no gate. The library infers from its statements and their errors
- * whether the database has committed it.
+ * A transaction that the application has begun, and whose queries the library only observes, without queueing or rewriting them. The
+ * library infers from the statements and their errors whether the database has committed the transaction.
  */
 export class ObservedTransaction implements ApplicationTransaction {
   readonly begunAt = performance.now();
   readonly cure =
     'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction, ' +
     'and give a listener that transaction in its event. During a flush of MikroORM, use em.fork().';
-  /** Set once a locked call or `afterCommit()` has begun inside the transaction. */
+  /** The library's object that keeps locks until this transaction ends. Created once a locked call or `afterCommit()` begins inside it. */
   transaction: Transaction | undefined;
   readonly family: SqlFamily | undefined;
   isolation: unknown;
-  /** Whether another library, such as nestjs-cls, has begun the transaction, and gives its code a frame. */
+  /**
+   * Whether another library, such as nestjs-cls, has begun the transaction. The integration of that library then tracks it, and
+   * `ObservedOrm` ignores it.
+   */
   isClaimed = false;
   hasEnded = false;
   /** Whether the COMMIT or ROLLBACK has got its response. From then on, the connection may serve other code. */
@@ -144,6 +153,8 @@ export class ObservedTransaction implements ApplicationTransaction {
   }
 
   /**
+   * Checks a statement for a read of outdated rows, and records whether the transaction may have taken its snapshot.
+   *
    * @throws {LockConfigurationError} a locked call would get rows from before its lock. The call then fails, even if it catches the error.
    */
   noteRead(sql: string): void {
@@ -168,10 +179,13 @@ export class ObservedTransaction implements ApplicationTransaction {
   }
 
   /**
-   * @throws {LockConfigurationError} the lock is newer than the transaction's snapshot, and the library can't see the reads to check each.
+   * Called when a call inside the transaction has got a lock. Checks whether the transaction's snapshot may be older than that lock.
+   *
+   * @throws {LockConfigurationError} the snapshot may be older, and the library can't see the transaction's reads to check each one.
    */
   async noteNewLock(label: string, key: string): Promise<void> {
-    // The query for the isolation level fails if the transaction is ending or broken. The call can't read in it then, so all is well.
+    // A failed query for the isolation level is ignored. It means that the transaction is ending or broken, so the call can't read outdated
+    // rows in it anyway.
     if (!(await this.hasSnapshot().catch(() => false))) return;
     if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
     // If the transaction's code doesn't await this call, the transaction ends soon, and the call can safely run after it.

@@ -12,7 +12,10 @@ const SAVEPOINT = 'SAVEPOINT lock_modes';
 
 const withModes = new WeakSet<Level>();
 
-/** Call this before each statement on PostgreSQL, when it has the connection. Begins the second savepoint if the statement sets a mode. */
+/**
+ * Call this before each statement on PostgreSQL, once the statement has the connection. If a nested transaction sets a mode, as with `SET
+ * TRANSACTION READ ONLY`, this first begins an extra savepoint. `endModes` releases that savepoint, which is the only way to end the mode.
+ */
 export function confineModes(sql: string, newest: Level, send: Send): Promise<unknown> | undefined {
   if (!newest.ownsSettings || withModes.has(newest) || !localSettingsOf(sql, []).includes(MODES))
     return undefined;

@@ -27,17 +27,20 @@ export interface ConnectionRequest {
   readonly frame: Frame | undefined;
   /** Set only for a read or write. */
   readonly statement?: Statement;
-  /** Whether this is a query with no lock involved, which should behave as it does without the library. */
+  /** Whether no lock is involved in this query. If so, the query should behave as it does without the library. */
   readonly isWithoutLock?: boolean;
-  /** Whether the query may be sent while other such queries of its level run, because the database client puts them in order itself. */
+  /**
+   * Whether the query may be sent while other queries with this flag run in the same transaction or savepoint, because the database client
+   * puts them in order itself.
+   */
   readonly sharesSlot?: boolean;
   /** Whether this is a read that may call a function which writes, as in `SELECT create_order()`. */
   mayWrite?: boolean;
 }
 
 /**
- * A request while it has the connection. The request may cause further queries, as when a TypeORM subscriber sends one. Those queries run
- * inside the slot, and don't wait for its end.
+ * Represents one request, such as a query, while it has the transaction's connection. The request may cause further queries, as when a
+ * TypeORM subscriber sends one. Those queries count as part of the request, and don't wait for its end.
  */
 export class Slot implements TreeNode {
   readonly kind = 'step';
@@ -53,7 +56,10 @@ export class Slot implements TreeNode {
   ) {}
 }
 
-/** Doesn't use `instanceof`, because a process may load two copies of this package, each with its own class. */
+/**
+ * Whether a node of the async context is a {@link Slot}. This doesn't use `instanceof`, because a process may load two copies of this
+ * package, each with its own class.
+ */
 export function isSlot(node: TreeNode): node is Slot {
   return 'isFlushed' in node;
 }
@@ -74,19 +80,26 @@ interface QueuedRequest extends Wait {
  */
 export class ConnectionQueue {
   readonly root = new Level();
-  /** The level that has the connection. */
+  /**
+   * The newest open savepoint, or the transaction itself if there is none. Its requests get the connection, and those of other code wait.
+   */
   top = this.root;
   /** The requests that have the connection. Not a `Set`, which would cost each query a microsecond. */
   readonly running: Slot[] = [];
-  /** The waiting requests, by the level that each needs. The map is created when the first request has to wait. */
+  /**
+   * The waiting requests, grouped by the transaction or savepoint that each must run in. The group `first` goes ahead of all others. The
+   * map is created when the first request has to wait.
+   */
   private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
-   * A call has a manual savepoint open, and reads a table that the savepoint has changed, without using the savepoint's handle. The read
-   * may be part of the savepoint's work. Or an event listener has begun the savepoint, and the method knows nothing of it. The library
-   * can't tell, so the savepoint's rollback fails the transaction only if a write to those tables follows.
+   * The reads that may have seen the writes of a savepoint which their own call has begun without a callback. For example, a method calls
+   * `runner.startTransaction()`, updates a table through the runner, and reads that table through a repository.
+   *
+   * The read may be part of the savepoint's work. Or an event listener has begun the savepoint, and the method knows nothing of it. The
+   * library can't tell, so the savepoint's rollback fails the transaction only if a write to that table follows.
    */
   private readsBesideManual: readonly (readonly [reader: Level, savepoint: Level])[] = [];
-  /** Whether the code of any level has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
+  /** Whether any request has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
   hasDelayed = false;
   private idleSince = 0;
   private timer: NodeJS.Timeout | undefined;
@@ -94,7 +107,8 @@ export class ConnectionQueue {
   /**
    * @param onChange - called when a request has ended
    * @param onStuck - called when savepoints wait for each other's end
-   * @param onSecondManual - called when a manual savepoint has timed out waiting for the end of another, and begins inside the other
+   * @param onSecondManual - called when a savepoint without a callback, as from `startTransaction()`, has timed out waiting for the end of
+   *   another such savepoint, and begins inside the other
    */
   constructor(
     private readonly onChange: () => void,
@@ -114,14 +128,14 @@ export class ConnectionQueue {
     return this.hasWaiter(({ purpose }) => purpose !== 'first');
   }
 
-  /** Whether code in this level, or in a savepoint inside it, has the connection or waits for it. */
+  /** Whether code in the given transaction or savepoint, or in a savepoint inside it, has the connection or waits for it. */
   hasWorkIn(outer: Level): boolean {
     const isInside = ({ purpose, level }: ConnectionRequest): boolean =>
       purpose !== 'first' && level.isInside(outer);
     return this.running.some(({ request }) => isInside(request)) || this.hasWaiter(isInside);
   }
 
-  /** Whether a manual savepoint waits for the end of another manual savepoint. */
+  /** Whether a savepoint without a callback, as from `startTransaction()`, waits for the end of another such savepoint. */
   get hasSecondManual(): boolean {
     return this.hasWaiter((request) => this.isSecondManual(request));
   }
@@ -173,14 +187,18 @@ export class ConnectionQueue {
     if (this.running.at(-1) === slot) this.running.pop();
     else this.running.splice(this.running.indexOf(slot), 1);
     const now = noteProgress(slot.around, -1);
-    // An interleaved query doesn't reset the savepoint's idle time. Otherwise a loop of reads would keep a waiting write out for ever.
+    // Restarts the newest savepoint's idle time, unless the query came from other code and only ran inside that savepoint. A write of other
+    // code waits until the savepoint has been idle for a while, so a loop of such reads would keep the write waiting for ever.
     const { purpose } = slot.request;
     if (purpose !== 'first' && (!isQuery(purpose) || this.hasRightOfWay(slot.request))) this.idleSince = now;
     this.admitNext();
     this.onChange();
   }
 
-  /** Called when a savepoint has ended. The requests that waited for that level go on waiting for the level around it. */
+  /**
+   * Called when a savepoint has ended. The waiting requests of that savepoint's code move to the queue of the savepoint or transaction
+   * around it.
+   */
   regroup(): void {
     for (const [place, waiters] of this.waiters) {
       if (place === 'first' || place.effective === place) continue;
@@ -190,8 +208,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Called just before a level is rolled back. The level's waiting queries that involve no lock are admitted at once. Without the library,
-   * the client would have sent them before the ROLLBACK. If they ran after it, their writes would be stored.
+   * Called just before a transaction or savepoint is rolled back. Its waiting queries get the connection at once, if no lock is involved in
+   * them. Without the library, the client would have sent them before the ROLLBACK. If they ran after it, their writes would be stored.
    */
   flush(level: Level): void {
     if (this.queued === undefined) return;
@@ -202,7 +220,7 @@ export class ConnectionQueue {
     }
   }
 
-  /** Called when the transaction takes no more requests. Each waiting request resolves without a slot. */
+  /** Called when the transaction takes no more requests. For each waiting request, {@link enter} resolves to undefined. */
   dismiss(): void {
     if (this.queued === undefined) return;
     clearTimeout(this.timer);
@@ -213,7 +231,8 @@ export class ConnectionQueue {
   /**
    * Records a query in the open savepoints, so that a later rollback can tell whether it harms the code that has sent the query.
    *
-   * @param hasLocks - without locks, an interleaved read may see rows that are then rolled back, as it may without the library
+   * @param hasLocks - whether the transaction has a lock. If not, a read that runs inside the savepoint of other code may see rows that are
+   *   then rolled back, as it may without the library.
    */
   noteQuery(request: ConnectionRequest, hasLocks: boolean, family?: SqlFamily): void {
     if (this.top === this.root) return;
@@ -225,8 +244,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Whether a write could store values that were rolled back. That is so if code which still runs has read the write's table beside a
-   * manual savepoint, and the savepoint was rolled back since.
+   * Whether a write could store values that were rolled back. That is so if code which still runs has read the write's table while a
+   * savepoint without a callback, as from `startTransaction()`, had changed that table, and the savepoint was rolled back since.
    */
   hasReadUndone(statement: Statement): boolean {
     return this.readsBesideManual.some(
@@ -280,7 +299,10 @@ export class ConnectionQueue {
     return running?.request.sharesSlot === true && !this.waiters.has('first') && !this.waiters.has(this.top);
   }
 
-  /** Whether a request is next once the connection is free: it belongs to the newest level, or goes ahead of all levels. */
+  /**
+   * Whether a request may use the connection once it is free, without waiting for a savepoint to end. That is so for the requests of the
+   * newest savepoint, and for rollbacks and lock renewals, which go ahead of everything.
+   */
   private hasRightOfWay(request: ConnectionRequest): boolean {
     const place = waitGroupOf(request);
     return place === 'first' || place === this.top;
@@ -318,7 +340,8 @@ export class ConnectionQueue {
   private tryInterleave(): void {
     this.timer = undefined;
     if (this.isBusy || this.waiters.size === 0) return;
-    // Nothing is interleaved into a savepoint that is about to be rolled back. On PostgreSQL, every statement there may already fail.
+    // Requests of other code must not run inside a savepoint that is about to be rolled back, so they go on waiting. On PostgreSQL, every
+    // statement in that savepoint may already fail.
     if (this.top.isFailing) return this.admitNext();
     const idle = performance.now() - this.idleSince;
     for (const waiters of this.waiters.values()) {

@@ -8,10 +8,16 @@
  * The delays range from 5 ms for a read of an unchanged table, to 10 seconds for another nested transaction.
  */
 
-/** The time between two checks of the waiting requests. A read of a table that the savepoint hasn't changed runs at the first check. */
+/**
+ * The time between two checks of the requests that wait for the savepoint of other code to end. A read of a table that the savepoint hasn't
+ * changed runs at the first check.
+ */
 export const POLL_INTERVAL_MS = 5;
 
-/** This delay is short, because the queries around a manual savepoint usually belong to the code that has begun the savepoint. */
+/**
+ * How long a savepoint without a callback, as from `startTransaction()`, must be idle before a query that was not sent through it runs
+ * inside it. The delay is short, because such queries usually belong to the code that has begun the savepoint.
+ */
 export const MANUAL_INTERLEAVE_DELAY_MS = 20;
 
 export const QUERY_INTERLEAVE_DELAY_MS = 1_000;

@@ -5,7 +5,10 @@
 import { currentFrame, runAt, type Frame } from '../../core/call-tree/frames.js';
 import type { Level } from './transaction-level.js';
 
-/** The frame around internal statements. `savepoint` is set if they begin or end that savepoint. */
+/**
+ * The entry of the async context that marks statements as the library's own, so that they aren't queued. `savepoint` is set if the
+ * statements begin or end that savepoint.
+ */
 interface InternalFrame extends Frame {
   readonly isOwn: true;
   readonly savepoint: Level | undefined;

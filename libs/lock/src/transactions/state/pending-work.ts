@@ -5,27 +5,30 @@
 import type { CallNode } from '../../core/call-tree/frames.js';
 import type { Level } from './transaction-level.js';
 
-/** A nested call, or an operation of several queries, such as TypeORM's `save()`. */
+/** Work that the commit waits for: a nested locked call, or an operation of several queries, such as TypeORM's `save()`. */
 export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * The commit's timeout starts again whenever a pending call ends, because a listener may make several locked calls in a row, or emit
- * further events. But an endless loop of calls must not keep the lock for ever. So the timeout restarts only this often for each of the
- * calls that are pending at once.
+ * How often the commit's timeout may restart, for each of the un-awaited nested calls that are running at once. The timeout restarts
+ * whenever such a call ends, because a listener may make several locked calls in a row, or emit further events. The limit keeps an endless
+ * loop of calls from holding the lock for ever.
  */
 const MAX_RESTARTS_PER_CALL = 10;
 
 /**
- * The calls that are pending at once are counted for this long after the commit has begun to wait. A count at the very start would miss a
- * listener that reads a row before it makes its locked call.
+ * For this long after the commit has begun to wait, the library counts how many un-awaited nested calls run at once. That number limits how
+ * often the commit's timeout restarts. A count at the very start would miss a listener that reads a row before it makes its locked call.
  */
 const MAX_COUNTING_MS = 10_000;
 
 export class PendingWork {
-  /** The pending calls and operations. Only an operation has a `level`. */
+  /**
+   * The unfinished nested calls, and operations of several queries such as `save()`. `level` is the transaction or savepoint that an
+   * operation runs in. A call has none.
+   */
   private readonly items = new Map<PendingItem, { hasWritten: boolean; readonly level?: Level }>();
   private calls = 0;
-  /** Set once the commit waits. The times are those of `performance.now()`. */
+  /** The state of the commit's wait for unfinished work. Undefined until the commit waits. The times are those of `performance.now()`. */
   private wait:
     | { readonly since: number; progressAt: number; mostCalls: number; restarts: number }
     | undefined;
@@ -48,7 +51,7 @@ export class PendingWork {
     void call.done().then(() => this.endCall(call));
   }
 
-  /** The operation is pending until the returned function is called. */
+  /** Makes the commit wait for an operation of several queries, such as TypeORM's `save()`, until the returned function is called. */
   addOperation(label: string, level: Level, hasWritten: boolean): () => void {
     const item = { label, isDone: false };
     this.items.set(item, { hasWritten, level });

@@ -13,9 +13,14 @@ export interface ConnectedCall {
    * end (**end hooks**) still keep the connection.
    */
   giveUpConnection?: (() => unknown) | undefined;
-  /** One function for each piece of work that the call's end hooks have started. It tells whether the work is waiting for a connection. */
+  /**
+   * One function for each piece of work that was started by a hook after the call's commit or rollback. Each function tells whether its
+   * work is waiting for a connection.
+   */
   hookWaits?: (() => boolean)[] | undefined;
-  /** Milliseconds for which work of the end hooks has waited for a connection, while the pool stood still. */
+  /**
+   * Milliseconds for which the hooks after the call's commit or rollback have waited for a second connection, while the pool gave out none.
+   */
   hookWaitedMs: number;
 }
 
@@ -49,7 +54,7 @@ export class PoolMonitor {
   private filledAt = -Infinity;
 
   private readonly calls = new Map<object, ConnectedCall>();
-  /** When a call last began, ended or started work outside, by `performance.now()`. */
+  /** When a transactional call last began, ended, or started work outside its transaction, by `performance.now()`. */
   private activeAt = 0;
   private warnedAt = -Infinity;
   private timer: NodeJS.Timeout | undefined;
@@ -100,8 +105,8 @@ export class PoolMonitor {
   }
 
   /**
-   * Polls the pool's queue for a standstill. The duration is measured by counting the polls instead of reading the clock, so that a pause
-   * of the whole process doesn't look like a standstill.
+   * Polls the pool's queue to notice a standstill, in which the pool gives no connection to the next waiting request. The duration is
+   * measured by counting the polls instead of reading the clock, so that a pause of the whole process doesn't look like a standstill.
    */
   private watchQueue(pool: PoolProbe): NodeJS.Timeout {
     let last: object | undefined;
@@ -111,8 +116,8 @@ export class PoolMonitor {
       const next = pool.nextRequest();
       stillFor = next !== undefined && next === last ? stillFor + CHECK_INTERVAL_MS : 0;
       last = next;
-      // While a query runs, the pool may only be slow. But that query may wait for a row that is locked by code which waits for the pool.
-      // So a running query excuses the standstill only for a while.
+      // While a query runs, a pool that gives out no connection may only be slow, so no connection is closed yet. But that query may wait
+      // for a row that is locked by code which waits for the pool. So this exception lasts only for `HANG_MS`.
       const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
       if (!isSlow) this.checkEndHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
@@ -120,7 +125,10 @@ export class PoolMonitor {
     }, CHECK_INTERVAL_MS).unref();
   }
 
-  /** Closes the connections of end hooks that have waited too long for a second connection, so that the pool has room for their queries. */
+  /**
+   * Closes the connections of calls whose hooks after the commit or rollback have waited too long for a second connection. The pool then
+   * has room for the queries of those hooks.
+   */
   private checkEndHooks(isStill: boolean, size: number): void {
     const waiting: ConnectedCall[] = [];
     for (const call of this.calls.values()) {
@@ -151,7 +159,8 @@ export class PoolMonitor {
       `${cause}If they await a query in outsideLocks() and the pool is full, they wait for ever. ` +
       "Start that work with afterCommit(), don't await it, or give it a pool of its own. With typeormLock(), other code may need more than " +
       'the two connections that its calls leave: set maxConnections to less than half of the pool. See docs/edge-cases/pools.md.';
-    // The timer has the async context of whichever call started it. A logger would attach that call's request to the warning.
+    // Logs in an empty async context. The timer has the context of whichever call started it, and a request-aware logger would attach that
+    // call's request to the warning.
     startInEmptyContext(() => new Logger('DistributedLock').warn(warning));
   }
 
@@ -203,14 +212,15 @@ const CLS_CLIENT_ADVICE =
 const CHECK_INTERVAL_MS = 100;
 
 /**
- * How long a standstill may last before end hooks give up their connections, if waiting hooks have most of the pool. It is short, because a
- * burst of calls stops the pool several times, and all stops must fit into the default `waitTime` of 5 s.
+ * How long the pool may give out no connection, before calls close their own connections so that their hooks after the commit or rollback
+ * can get one. This limit applies if such calls have most of the pool. It is short, because a burst of calls stops the pool several times,
+ * and all stops must fit into the default `waitTime` of 5 s.
  */
 const STANDSTILL_OF_HOOKS_MS = 1_000;
 
 /**
- * How long a standstill may last before end hooks give up their connections, if other code has most of the pool. That code may only be
- * slow.
+ * How long the pool may give out no connection, before calls close their own connections so that their hooks after the commit or rollback
+ * can get one. This longer limit applies if other code has most of the pool, because that code may only be slow.
  */
 const STANDSTILL_MS = 3_000;
 

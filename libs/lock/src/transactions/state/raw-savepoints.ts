@@ -22,7 +22,7 @@ const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|S
  * lock in the database. A query that fails inside one of them frees no lock, and the transaction can go on after a ROLLBACK TO.
  */
 export class RawSavepoints {
-  /** Whether a query has failed in the newest of these savepoints, so that PostgreSQL expects a ROLLBACK TO. */
+  /** Whether a query has failed in the newest savepoint of the application's own SQL, so that PostgreSQL expects a ROLLBACK TO. */
   awaitsRollback = false;
   private readonly names: string[] = [];
 
@@ -58,7 +58,10 @@ interface RawLevel {
 export class RawLevels {
   private newest: RawLevel | undefined;
 
-  /** Call this with SQL that has just been sent. If the SQL fails, as when PostgreSQL rejects a RELEASE, the savepoint stays open. */
+  /**
+   * Updates the open savepoints for SQL that has just been sent. If the SQL then fails, as when PostgreSQL rejects a RELEASE, the update is
+   * taken back.
+   */
   follow(sql: string, family: SqlFamily, response: Promise<unknown>): void {
     if (!isSavepointStatement(sql)) return;
     const before = this.newest;

@@ -40,7 +40,11 @@ export class SavepointStack {
     private readonly queue: ConnectionQueue,
   ) {}
 
-  /** @param parent - the level whose code begins the savepoint */
+  /**
+   * Begins a savepoint in the database, and returns the `Level` that tracks it.
+   *
+   * @param parent - the transaction or savepoint whose code begins the new savepoint
+   */
   async begin(parent: Level, isManual: boolean, make = this.nextMaker()): Promise<Level> {
     const level = new Level(parent, this.queue.top, isManual);
     level.call = holderAround(currentFrame());
@@ -60,7 +64,9 @@ export class SavepointStack {
     this.pop(level);
   }
 
-  /** Releases the newest savepoint, and begins a new one for the same level. */
+  /**
+   * Releases the newest savepoint, and begins a new one that the same `Level` object tracks. A later rollback then keeps the work so far.
+   */
   async restart(level: Level): Promise<void> {
     await this.sendRelease(level);
     level.mergeIntoEnclosing();
@@ -113,7 +119,7 @@ export class SavepointStack {
     }
   }
 
-  /** Queries the database for the stored functions that may write. The transaction's source remembers the list. */
+  /** Queries the database for the stored functions that may write. The list is remembered for the whole data source. */
   async askFunctions(): Promise<readonly string[]> {
     const { link } = this.owner;
     if (link.family === undefined) return [];

@@ -17,7 +17,11 @@ export interface Savepoint {
   resultAfterFailure(error: unknown): Promise<unknown>;
 }
 
-/** @param staysAfterRollback - whether a rollback sends only ROLLBACK TO and no RELEASE, as TypeORM's rollback does */
+/**
+ * Begins a savepoint with the library's own SQL.
+ *
+ * @param staysAfterRollback - whether a rollback sends only ROLLBACK TO and no RELEASE, as TypeORM's rollback does
+ */
 export async function savepointBySql(
   send: (sql: string) => Promise<unknown> | undefined,
   name: string,

@@ -58,7 +58,10 @@ export function isRejectedByServer(error: unknown): boolean {
 /** The error codes of the package `mariadb` itself, as for a closed socket. Prisma passes them on as if they came from the server. */
 const MARIADB_DRIVER_CODE = /^45\d{3}$/;
 
-/** In these two errors, Prisma's Rust engine drops the server's code. They still prove that the server has responded. */
+/**
+ * Prisma's codes for a write conflict or deadlock, and for a duplicate key. In these two errors, Prisma's Rust engine drops the server's
+ * own code. They still prove that the server has responded.
+ */
 const [PRISMA_CONFLICT, PRISMA_DUPLICATE] = ['P2034', 'P2002'];
 
 /** Whether PostgreSQL has rejected a statement, and keeps the session open. Prisma has the server's code in `originalCode`. */
@@ -85,8 +88,8 @@ export function endsSession(error: unknown): boolean {
 }
 
 /**
- * postgres.js reports a socket error one tick before it closes the connection. Such an error is recognized by the `parameters` that
- * postgres.js adds to it.
+ * Whether postgres.js has failed a query because of a socket error. It reports such an error one tick of the event loop before it closes
+ * the connection. The error is recognized by the `parameters` that postgres.js adds to it.
  */
 export function isSocketErrorOfPostgresJs(error: unknown): boolean {
   return wrappedErrorsOf(error).some(
@@ -135,7 +138,10 @@ export interface Loss {
   readonly cause?: unknown;
 }
 
-/** The loss when the server has rolled back because a query has failed. `error` is undefined if the library has not seen that query. */
+/**
+ * Describes a transaction that the server has rolled back because a query has failed, for the `LockLostError`. `error` is undefined if the
+ * library has not seen that query.
+ */
 export function failedQuery(error: unknown, family: SqlFamily): Loss {
   const text = error === undefined ? '' : ` (${databaseTextOf(error)})`;
   const reason = `${FAILED_QUERY}${text}, which ended it`;
@@ -196,7 +202,8 @@ export function rolledBack(error: LockLostError): LockLostError {
 }
 
 /**
- * Copies a `LockLostError`, and appends advice to its reason. As a `remedy`, the advice would replace what the error says about a retry.
+ * Copies a `LockLostError`, and appends advice to its reason. The advice doesn't go into `remedy`, because a `remedy` replaces what the
+ * error says about a retry.
  */
 export function withAdvice(error: LockLostError, advice: string): LockLostError {
   const { reason, remedy, key, strategy, cause, isRolledBack } = error;

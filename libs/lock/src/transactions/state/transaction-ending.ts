@@ -43,7 +43,7 @@ import {
 import type { Level } from './transaction-level.js';
 import type { Link } from './transaction-link.js';
 
-/** The function is saved when this module loads, so that the fake timers of a test don't stop a rollback. */
+/** `setImmediate` is saved when this module loads, so that the fake timers of a test don't stop a rollback. */
 const nextImmediate = setImmediate;
 
 /** What an {@link Ending} needs of its `Transaction`. The `Transaction` keeps the state, and tracks the work that has begun. */
@@ -69,7 +69,7 @@ interface Owner {
   refusal(): Error;
 }
 
-/** What a link knows about a failed statement, apart from the statement's error. */
+/** What the adapter of a database client knows about a failed statement, apart from the statement's error. */
 interface FailureInfo {
   /** Whether a savepoint may be open. If so, the transaction can go on after that savepoint's rollback. */
   readonly mayBeInSavepoint: boolean;
@@ -98,8 +98,8 @@ export class Ending {
   constructor(private readonly transaction: Owner) {}
 
   /**
-   * Whether it is certain that no write of a level is stored. That is never certain with a custom strategy or `LockTransactions`: the
-   * library has only a stand-in without a source there, and can't see what became of the real transaction.
+   * Whether it is certain that no write of a transaction or savepoint is stored. That is never certain with a custom strategy or
+   * `LockTransactions`: the library has no data source there, and can't see what became of the real transaction.
    */
   isUndone(level: Level): boolean {
     return this.transaction.link.source !== undefined && !this.mayBeStored && level.isUndone;
@@ -177,7 +177,7 @@ export class Ending {
   prepare(): Promise<void> {
     const { transaction } = this;
     // A transaction that was rolled back rejects here, with one exception. An earlier `prepare` may have found that PostgreSQL has aborted
-    // a transaction without fences (see `failCheck`). Its COMMIT is still sent, and ends as it does without the library.
+    // a transaction that no transactional call is in (see `failCheck`). That COMMIT is still sent, and ends as it does without the library.
     if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
       return Promise.reject(this.explain(transaction.failure ?? transaction.refusal()));
     return (this.preparing ??= this.sealAndCheck());
@@ -213,8 +213,8 @@ export class Ending {
     if (transaction.link.lockedFamily !== undefined) throw this.lose(this.lossShownBy(response));
     if (response instanceof LockError || (transaction.isUnderLock && isPgQueryTimeout(response)))
       throw response;
-    // PostgreSQL has aborted a transaction without fences, and will turn its COMMIT into a rollback. That is no error without the library,
-    // so nothing is thrown. The transaction only counts as undone, so that `afterCommit()` doesn't run its work.
+    // PostgreSQL has aborted a transaction that no transactional call is in, and will turn its COMMIT into a rollback. That is no error
+    // without the library, so nothing is thrown. The transaction only counts as rolled back, so that `afterCommit()` doesn't run its work.
     if (hasCode(response, IN_FAILED_TRANSACTION)) transaction.abandon();
   }
 
@@ -247,7 +247,8 @@ export class Ending {
   }
 
   /**
-   * Sends the ROLLBACK once no query is running. Calls `Transaction.end` afterwards, or first if the link has `releasesBeforeRollback`.
+   * Sends the ROLLBACK once no query is running. `Transaction.end`, which releases the locks, is called afterwards, or first if the
+   * database client's adapter sets `releasesBeforeRollback`.
    *
    * @param isInsideQuery - whether a running query awaits this rollback, so that the rollback must not wait for that query
    */
@@ -321,15 +322,18 @@ export class Ending {
     return isRefusal;
   }
 
-  /** The loss for a level that PostgreSQL has aborted. It names the failed query that has caused the abort. */
+  /**
+   * Describes a transaction or savepoint that PostgreSQL has aborted, for the `LockLostError`. It names the failed query that has caused
+   * the abort.
+   */
   get lossOfLevel(): Loss {
     return failedQuery(this.lastFailure, 'postgres');
   }
 
   /**
-   * A method catches a failed query, sends another query, and fails with PostgreSQL's "current transaction is aborted". That text names
-   * neither the cause nor a remedy, so this returns a `LockLostError` with both, for a call that was rolled back. If an ORM has copied the
-   * error, the copy is recognized by its code. Returns undefined for any other error.
+   * Replaces PostgreSQL's "current transaction is aborted" by a `LockLostError`, for a call that was rolled back. A method gets that error
+   * if it catches a failed query and sends another one, and the text names neither the cause nor a remedy. If an ORM has copied the error,
+   * the copy is recognized by its code. Returns undefined for any other error.
    */
   explainAbortedError(error: unknown, key: string | undefined): LockLostError | undefined {
     const isCopy = (error as { readonly code?: unknown } | undefined)?.code === IN_FAILED_TRANSACTION;
@@ -339,7 +343,7 @@ export class Ending {
   }
 
   /**
-   * Turns a failed check of whether the transaction is open into a loss.
+   * Describes why the server no longer has the transaction, after the query that checks whether it is open has failed.
    *
    * @param response - the error of that check
    * @param failure - the error of the statement just before the check

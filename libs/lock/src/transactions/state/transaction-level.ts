@@ -10,7 +10,7 @@ import { namesIn, type SqlFamily } from '../../sql/sql-text-analysis.js';
 import { effectOf, mayReadFrom, tablesWrittenBy } from '../../sql/statement-effects.js';
 import type { Savepoint } from './savepoint.js';
 
-/** Begins the savepoint of a level in the database. The caller already has the connection. */
+/** A function that begins the database savepoint for a new `Level` object. The caller already has the connection. */
 export type SavepointMaker = (level: Level) => Promise<Savepoint>;
 
 /**
@@ -24,23 +24,30 @@ export class Level implements TreeNode {
   waits: Set<Wait> | undefined;
   activeAt: number | undefined;
   runningSteps: number | undefined;
-  /** The innermost locked call around the code that has begun this level. Undefined for a transaction that the application has begun. */
+  /**
+   * The innermost locked call around the code that has begun this transaction or savepoint. Undefined for a transaction that the
+   * application has begun.
+   */
   call: CallNode | undefined;
-  /** Undefined for the transaction itself, and until the savepoint has begun. */
+  /**
+   * The object that releases or rolls back this savepoint in the database. Undefined for the transaction itself, and until the savepoint
+   * has begun.
+   */
   savepoint: Savepoint | undefined;
-  /** The `tx` that the client has made for this savepoint, in its original form, before it is routed through the gate. */
+  /** The original `tx` that the database client has made for this savepoint, before the library began to intercept its queries. */
   handle: object | undefined;
   /**
-   * The frame of the savepoint's own code. A query may use the savepoint's handle from an async context outside the transaction, as in the
-   * callback of a stream. That query then runs in this frame.
+   * The async context of the savepoint's own code. A query may use the savepoint's `tx` from an async context outside the transaction, as
+   * in the callback of a stream. That query then runs in this context.
    */
   frame: Frame | undefined;
-  /** Resolves at the level's end: to true if it was released or committed, and to false if it was rolled back. */
+  /** Resolves when this transaction or savepoint ends: to true if it was committed or released, and to false if it was rolled back. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /**
-   * Set on the root when a transaction of the application has ended without ever having a lock. Its late work then runs as if outside any
-   * transaction, even after a rollback. The flag stays false if a level `isOrphan`, or after a rollback if a level `wasDelayed`.
+   * Whether this is a transaction of the application that has ended without ever having a lock. Work that its code sends afterwards then
+   * runs as if outside any transaction, even after a rollback. The flag stays false if the library has cut code off: if a savepoint {@link
+   * isOrphan}, or if the transaction was rolled back after some code {@link wasDelayed}.
    */
   isForgotten = false;
   /**
@@ -48,13 +55,13 @@ export class Level implements TreeNode {
    * outer rollback takes a's savepoint along.
    */
   isOrphan = false;
-  /** Whether the level's code has thrown, and its rollback is waiting for un-awaited queries. */
+  /** Whether the code in this transaction or savepoint has thrown, and the rollback is waiting for that code's un-awaited queries. */
   isFailing = false;
-  /** Whether the queue has made this level's code wait for the savepoint of other code. */
+  /** Whether a request from this transaction or savepoint has had to wait in the queue for the savepoint of other code. */
   wasDelayed = false;
   /**
-   * If set, the level throws this error instead of being released or committed, even if its code has caught the error. For example, a
-   * `save()` has failed after a part of its writes.
+   * If set, this transaction or savepoint fails with this error instead of being committed or released, even if its code has caught the
+   * error. For example, a `save()` has failed after a part of its writes.
    */
   deferredError: Error | undefined;
   /**
@@ -67,29 +74,37 @@ export class Level implements TreeNode {
    * connection of its own without the lock: see `tenants/transaction-settings.ts`.
    */
   ownsSettings = false;
-  /** The level whose settings this savepoint inherits. Undefined if that is its parent. */
+  /** The transaction or savepoint whose session settings, such as a tenant, this savepoint inherits. Undefined if that is its parent. */
   settingsFrom: Level | undefined;
-  /** Whether a write in this savepoint has done more than change a setting. Always false for the root. */
+  /** Whether a write in this savepoint has done more than change a session setting. Always false for the transaction itself. */
   hasStored = false;
   /**
-   * What has become of the rows that this level's code has written, also in inner savepoints that have ended. `undone` means that rows were
-   * written, and all of them were rolled back.
+   * What has become of the rows that the code in this transaction or savepoint has written, also in inner savepoints that have ended.
+   * `undone` means that rows were written, and all of them were rolled back.
    */
   rows: 'none' | 'undone' | 'written' = 'none';
   private readonly root: Level;
-  /** The levels whose writes a rollback of this savepoint would undo, or whose reads it would make wrong. */
+  /**
+   * The transaction and savepoints whose code a rollback of this savepoint would harm: it would undo their writes, or rows that they have
+   * read.
+   */
   private dependents: Set<Level> | undefined;
   /**
-   * The tables that were written while this savepoint had the connection. An undefined entry is an unknown table. The root records none.
+   * The tables that were written while this savepoint was the newest. `undefined` in the set stands for an unknown table. Nothing is
+   * recorded for the transaction itself.
    */
   private tables: Set<string | undefined> | undefined;
   /**
-   * The levels that have read while this savepoint had the connection. Each has the {@link namesIn} those of its reads that may call a
-   * function. Without locks, only interleaved reads are recorded. The root records none.
+   * The reads that ran while this savepoint was the newest, by the transaction or savepoint whose code sent them. Of a read that may call a
+   * function, the names in its text are kept ({@link namesIn}), to find out later whether it wrote. Without locks, only the reads of other
+   * code are recorded. Nothing is recorded for the transaction itself.
    */
   private reads: Map<Level, Set<string>> | undefined;
 
-  /** @param isManual - whether the savepoint was begun without a callback, as by `startTransaction()`, so that its code has no frame */
+  /**
+   * @param isManual - whether the savepoint was begun without a callback, as by `startTransaction()`. The async context then can't show
+   *   which code runs inside the savepoint.
+   */
   constructor(
     readonly parent?: Level,
     readonly enclosing?: Level,
@@ -111,14 +126,18 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether the level's code may still send queries after a rollback because of the library. Either the code doesn't know of the rollback
-   * ({@link isOrphan}), or the queue has delayed its queries, which would otherwise have run before the rollback.
+   * Whether the library is the reason that the code in this transaction or savepoint may still send queries after a rollback. Either the
+   * code doesn't know of the rollback ({@link isOrphan}), or the queue has delayed its queries, which would otherwise have run before the
+   * rollback.
    */
   get isCutOff(): boolean {
     return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
   }
 
-  /** The level in which this level's code sends its queries: this level while it is open, and afterwards the nearest open parent. */
+  /**
+   * Where the queries of this savepoint's code run: in this savepoint while it is open, and afterwards in the nearest open savepoint or
+   * transaction around it.
+   */
   get effective(): Level {
     return this.parent === undefined || (this.state === 'open' && !this.isUndone)
       ? this
@@ -126,39 +145,43 @@ export class Level implements TreeNode {
   }
 
   /**
-   * The level whose rollback would undo the work of this one. That is this level, or after its RELEASE the level that it has merged into.
+   * The savepoint or transaction whose rollback would undo this savepoint's work. That is this savepoint, or after its RELEASE the one
+   * around it.
    */
   get merged(): Level {
     return this.state === 'kept' && this.enclosing !== undefined ? this.enclosing.merged : this;
   }
 
   /**
-   * Called when a guard rejects a query. Makes the level fail at its end with the same error, and returns the error. Otherwise code that
-   * catches the error would commit without the rejected work.
+   * Called when the library rejects a query. Makes this transaction or savepoint fail at its end with the same error, and returns the
+   * error. Otherwise code that catches the error would commit without the rejected work.
    */
   refuse(refusal: Error): Error {
     this.effective.deferredError ??= refusal;
     return refusal;
   }
 
-  /** Whether a write has run while this savepoint had the connection. Always false for the root. */
+  /** Whether a write has run while this savepoint was the newest. Always false for the transaction itself. */
   get hasWrites(): boolean {
     return this.tables !== undefined;
   }
 
-  /** Whether a statement has run in this savepoint that may have written, perhaps through a function. Always false for the root. */
+  /**
+   * Whether a statement has run in this savepoint that may have written, perhaps through a function. Always false for the transaction
+   * itself.
+   */
   get mayHaveWrites(): boolean {
     return this.hasWrites || [...(this.reads?.values() ?? [])].some((queries) => queries.size > 0);
   }
 
   /**
-   * The reads that make a rollback of this savepoint harm other code, if they have called a function that writes. An interleaved
-   * `SELECT create_order()` would lose its write. The savepoint's own `SELECT create_order()` may have changed what interleaved code has
-   * read.
+   * The SELECTs that make a rollback of this savepoint harm other code, if they have called a function that writes. If other code has run
+   * `SELECT create_order()` inside this savepoint, that code would lose its write. And the savepoint's own `SELECT create_order()` may have
+   * changed what other code has read meanwhile.
    *
-   * A manual savepoint's own reads don't count, because the rest of its code looks like interleaved work. So a method may call such a
-   * function through a query runner, read through a repository, and roll the runner back. That goes unnoticed even if the repository has
-   * seen the function's write.
+   * In a savepoint without a callback, as from `startTransaction()`, the savepoint's own SELECTs don't count, because the rest of its
+   * method looks like other code. So a method may call such a function through a query runner, read through a repository, and roll the
+   * runner back. That goes unnoticed even if the repository has seen the function's write.
    */
   get possiblyWritingReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
@@ -171,8 +194,8 @@ export class Level implements TreeNode {
   /**
    * Whether a rollback of this savepoint undoes the work of other code, which would go on as if its work had succeeded.
    *
-   * A manual savepoint protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint, whichever
-   * part of the method sent it.
+   * A savepoint without a callback protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint,
+   * whichever part of the method sent it.
    */
   get harmsOthers(): boolean {
     return [...(this.dependents ?? [])].some((level) => !level.isUndone);
@@ -215,11 +238,12 @@ export class Level implements TreeNode {
     return [...(this.tables ?? [])].some((table) => table === undefined || mayReadFrom(statement, table));
   }
 
-  /** Called when the savepoint was released. Its work is from then on part of the enclosing level. */
+  /** Called when the savepoint was released. From then on, its work belongs to the savepoint or transaction around it. */
   keep(): void {
     this.state = 'kept';
     this.parent?.noteRows(this.rows);
-    // A deferred error may have been set while the RELEASE was on its way. The enclosing level must then fail instead.
+    // Passes `deferredError` outwards. The error may have been set while the RELEASE was on its way, too late to fail this savepoint, so
+    // the savepoint or transaction around it must fail instead.
     if (this.enclosing !== undefined) this.enclosing.deferredError ??= this.deferredError;
     this.mergeIntoEnclosing();
   }
@@ -234,7 +258,10 @@ export class Level implements TreeNode {
     if (this.rows !== 'written' && rows !== 'none') this.rows = rows;
   }
 
-  /** Moves the recorded tables, reads and dependents to the enclosing level. Drops them if that is the root, which records none. */
+  /**
+   * Moves the records of this savepoint's writes and reads to the savepoint around it. Drops them if there is none, because nothing is
+   * recorded for the transaction itself.
+   */
   mergeIntoEnclosing(): void {
     const { enclosing, tables = [], dependents = [], reads = [] } = this;
     this.tables = this.dependents = this.reads = undefined;

@@ -6,11 +6,14 @@ import type { Level, SavepointMaker } from './transaction-level.js';
 import type { RawLevels } from './raw-savepoints.js';
 import type { TransactionSource } from './transaction-source.js';
 
-/** What `Ending` needs of a link. If the client sends all statements without the library, its link has none of these members. */
+/**
+ * The steps of a commit or rollback that depend on the database client, and that `Ending` calls. All are absent if the client sends its
+ * statements without the library.
+ */
 interface EndingSteps {
   /**
-   * The kind of database, set once a transactional call or a lock of `typeormLock()` is in the transaction, even without a fence. From then
-   * on, the gate rejects any statement that would end the transaction.
+   * The kind of database. It is set only once a transactional call or a lock of `typeormLock()` is in the transaction, even if no fencing
+   * token is written. From then on, the library rejects any statement of the application that would end the transaction, such as COMMIT.
    */
   readonly lockedFamily?: SqlFamily | undefined;
   /** The name of the lock's strategy, for errors. */
@@ -40,12 +43,15 @@ interface EndingSteps {
 
 /** Connects one `Transaction` to the data layer that has its connection. */
 export interface Link extends EndingSteps, MethodHooks {
-  /** Tells the links of the data layers apart, because `instanceof` fails between copies of this package. */
+  /**
+   * Names the class that implements this interface, such as `layer` for `LayerLink`. `instanceof` would fail if a process loads two copies
+   * of this package.
+   */
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
   /**
-   * The data source or transaction host, by which queries find their transaction. The stand-in for the transaction of a custom strategy has
-   * none: see `TransactionsOfCall`.
+   * The library's state for the transaction's data source, by which queries find their transaction. Undefined if the `Transaction` only
+   * represents a transaction of a custom strategy, which the library can't see: see `TransactionsOfCall`.
    */
   readonly source?: TransactionSource;
   /** The kind of database. Undefined if the library sees none of the transaction's queries. */
@@ -58,7 +64,10 @@ export interface Link extends EndingSteps, MethodHooks {
   send?(sql: string): Promise<unknown>;
   /** Whether all code gets this transaction's connection, as in a test that runs in one transaction and rolls it back at the end. */
   readonly isOfTest?: boolean;
-  /** Keeps the tenants of the levels apart: see `tenants/transaction-settings.ts`. Absent if the library sees none of the queries. */
+  /**
+   * Gives the code of each savepoint its own session settings, such as a tenant: see `tenants/transaction-settings.ts`. Absent if the
+   * library sees none of the queries.
+   */
   readonly settings?: {
     begin(level: Level): void;
     apply(level: Level): Promise<void> | undefined;
@@ -83,8 +92,11 @@ export interface Link extends EndingSteps, MethodHooks {
   isSuspended?: (() => boolean) | undefined;
   /** Called when the running call requests a lock in the transaction. */
   expectLock?(key: string): void;
-  /** See `TransactionScope.isAmong`. */
+  /** Whether one of the values, such as the arguments of an event handler, shows this transaction: see `TransactionScope.isAmong`. */
   isAmong?(values: readonly unknown[]): boolean | undefined;
-  /** See `TransactionScope.noteNewLock`. */
+  /**
+   * Called when a call inside the transaction has got a lock. Checks whether the transaction's snapshot is older than that lock: see
+   * `TransactionScope.noteNewLock`.
+   */
   noteNewLock?(label: string, key: string): Promise<void>;
 }

@@ -12,7 +12,7 @@ export interface Wording {
   readonly handle: string;
   /** What the ORM calls a nested transaction without a callback. */
   readonly manual: string;
-  /** The advice to give a manual transaction a callback. */
+  /** The advice to use a callback for a transaction that was begun without one, as by `startTransaction()`. */
   readonly useCallback: string;
   /** A sentence on how the ORM may begin a second transaction by itself, with the remedy. */
   readonly secondTransaction?: string;
@@ -29,8 +29,8 @@ export const PLAIN_WORDING: Wording = {
 const CATALOG_TTL_MS = 10_000;
 
 /**
- * How long calls wait for another call's query of the tenant catalog. After this time, one more call sends the query, because the first
- * call's connection may hang, or wait for a table that another call has locked.
+ * How long calls wait while another call queries the database for the settings that its row-level security uses (the tenant catalog). After
+ * this time, one more call sends the query, because the first call's connection may hang, or wait for a table that another call has locked.
  */
 const MAX_CATALOG_WAIT_MS = 3_000;
 
@@ -40,7 +40,10 @@ export class TransactionSource {
   unlockableViews: readonly string[] | undefined;
   /** The stored functions that may write. Undefined until the database was queried for them. */
   functions: readonly string[] | undefined;
-  /** Whether a start hook on this data source has ever set a tenant, in a transaction with nested calls. */
+  /**
+   * Whether a hook at the start of a transaction, such as `onBegin`, has ever set a tenant on this data source. Only transactions with
+   * nested calls are examined for that.
+   */
   hasTenantHook = false;
   /**
    * An object that the data layer's client shares with all its copies, such as Knex's logger. By that object, `stray-writes.ts` recognizes
@@ -52,18 +55,21 @@ export class TransactionSource {
   /** The warnings that were logged. The set stays small, because warnings name methods, never keys. */
   private readonly warnings = new Set<string>();
   private tenants: { readonly catalog: TenantCatalog; readonly until: number } | undefined;
-  /** Set while one call queries the tenant catalog. Resolves when another call may send that query. */
+  /**
+   * Set while one call queries the database for its tenant settings ({@link tenantCatalog}). Resolves when another call may send that
+   * query.
+   */
   private catalogQuery: Promise<unknown> | undefined;
 
-  /** Whether the client shows the running code no transaction, although the code's frames may be inside one. */
+  /** Whether the database client shows the running code no transaction, although the library's async context may show one. */
   get isSuspended(): boolean {
     return false;
   }
 
   /**
-   * Which settings choose rows in this database. One call queries the catalog, and all other calls share the result. The result expires,
-   * because a migration may add a policy. A catalog that is slow to query is kept longer, so that its queries cost a thousandth of the
-   * time.
+   * Resolves to the catalog of the session settings that decide which rows a query sees, such as an `app.tenant` in a row-level security
+   * policy. One call queries the database, and all other calls share the result. The result expires, because a migration may add a policy.
+   * If the query is slow, the result is kept longer, so that these queries take a thousandth of the time.
    *
    * @param send - undefined if the database must not be queried at this moment
    */

@@ -6,7 +6,7 @@
  * - A **savepoint** is begun by the library's SQL, or by the client's own nested transaction (`savepoint.ts`, `savepoint-stack.ts`). A
  *   **manual** savepoint is one that the application begins without a callback, as with `runner.startTransaction()`.
  * - A **handle** is the client's object for a level: a `tx` or a manager.
- * - A **link** connects a transaction to the data layer that has its connection (`link.ts`). The **source** is the data source or
+ * - A **link** connects a transaction to the data layer that has its connection (`transaction-link.ts`). The **source** is the data source or
  *   transaction host that the transaction was begun on (`transaction-source.ts`).
  * - Each query of the application passes the **gate** of its transaction (`query-gate.ts`).
  * - The **ending** commits the transaction or rolls it back, and decides what a failed statement means (`transaction-ending.ts`, `statement-failures.ts`).
@@ -52,7 +52,7 @@ import { SavepointStack, UNAWAITED_ADVICE } from './savepoint-stack.js';
 import { PLAIN_WORDING, type TransactionSource, type Wording } from './transaction-source.js';
 import { Latch } from '../../utils/promises.js';
 
-/** The function is saved when this module loads, so that the fake timers of a test don't stop every commit. */
+/** `setImmediate` is saved when this module loads, so that the fake timers of a test don't stop every commit. */
 const nextImmediate = setImmediate;
 
 const DONE = Promise.resolve();
@@ -63,7 +63,7 @@ const DONE = Promise.resolve();
  */
 const MAX_END_WAIT_MS = 1_000;
 
-/** The frame of code that runs inside a transaction or savepoint. */
+/** The entry of the async context which shows that the running code is inside a transaction or savepoint. */
 export interface LevelFrame extends ScopeFrame {
   readonly node: Level;
   readonly transaction: Transaction;
@@ -77,11 +77,16 @@ export interface LevelFrame extends ScopeFrame {
 interface SavepointOptions {
   readonly joinsAllQueries?: boolean;
   readonly isManual?: boolean;
-  /** Begins the savepoint in the database. By default, the transaction's link decides how. */
+  /**
+   * Begins the savepoint in the database. By default, `Link.nextSavepoint` chooses between the client's nested transaction and plain SQL.
+   */
   readonly make?: SavepointMaker;
 }
 
-/** The innermost level around the running code that is not over. With a `source`, only the levels of that data source count. */
+/**
+ * Finds the innermost transaction or savepoint around the running code. Those that are committed, or have ended without a lock, are skipped
+ * (`Level.isOver`). With a `source`, only those of that data source count.
+ */
 export function levelAround(source?: TransactionSource, innermost = currentFrame()): LevelFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (!isLevelFrame(frame) || frame.node.isOver) continue;
@@ -90,7 +95,10 @@ export function levelAround(source?: TransactionSource, innermost = currentFrame
   return undefined;
 }
 
-/** All levels around the running code that are not over, the innermost first. With a `source`, only those of that data source. */
+/**
+ * Lists the transactions and savepoints around the running code, the innermost first, skipping the same ones as {@link levelAround}. With a
+ * `source`, only those of that data source count.
+ */
 export function levelsAround(source?: TransactionSource): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
   for (
@@ -132,7 +140,7 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
  */
 export class Transaction implements TransactionScope {
   private readonly queue: ConnectionQueue;
-  /** The transaction itself, as the level around all its savepoints. */
+  /** The `Level` object for the transaction itself. Each savepoint has a `Level` inside this one. */
   readonly root: Level;
   readonly begunAt = performance.now();
   /** The key of the first lock in the transaction, for messages. */
@@ -142,8 +150,8 @@ export class Transaction implements TransactionScope {
   /** The error that {@link fail} was called with, such as a lost lock. Undefined if the rollback came because the work has thrown. */
   failure: Error | undefined;
   /**
-   * The calls of `acquire()` that hold a lock in this transaction. They are listed here because no frame shows them: the code after
-   * `await locks.acquire(key)` runs in the frame of its caller.
+   * The calls of `acquire()` that hold a lock in this transaction. They are listed here because the async context doesn't show them: the
+   * code after `await locks.acquire(key)` keeps the context that it had before.
    */
   readonly acquiredCalls = new Set<HoldingCall>();
   /** Whether the application has sent more than plain reads in the transaction. A function that a SELECT calls may write. */
@@ -154,7 +162,10 @@ export class Transaction implements TransactionScope {
   /** Each function fails the transaction if a lock is lost. The commit runs them all, because the timer that reports a loss may be late. */
   private checks: Set<() => void> | undefined;
   private cleanUps: (() => Promise<void> | void)[] | undefined;
-  /** Wakes {@link settle} and {@link drain}. */
+  /**
+   * Resolves when work in the transaction has ended or changed, so that {@link settle} and {@link drain} check again whether to go on
+   * waiting.
+   */
   private changed: Latch<void> | undefined;
   /** Whether no work has begun since {@link settle} last found the transaction idle. */
   private isSettled = false;
@@ -218,11 +229,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether the library decides what becomes of the running code's late work in a level. If no lock is involved, late work is left to the
-   * database client, as it is without the library.
+   * Whether the library handles a query or call that arrives after its transaction or savepoint has ended, for example by rejecting a write
+   * after a rollback. If no lock is involved, such late work is left to the database client, as it is without the library.
    *
-   * There are two exceptions: the library has failed the transaction, or the level `isCutOff`. The code then goes on without knowing of the
-   * rollback, and the rest of its writes would be stored without the earlier ones.
+   * There are two exceptions: the library has failed the transaction, or has cut the code off (`Level.isCutOff`). The code then goes on
+   * without knowing of the rollback, and the rest of its writes would be stored without the earlier ones.
    */
   hasLateWorkRules(level = this.level): boolean {
     return (
@@ -234,7 +245,7 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether writes of the running code must reject, because their level was rolled back.
+   * Whether writes of the running code must reject, because its transaction or savepoint was rolled back.
    *
    * In `Promise.all([debit(), credit()])`, a failed debit rolls the transaction back while the credit still runs. Without this rule, the
    * credit would be stored alone. New transactional calls reject for the same reason.
@@ -271,7 +282,8 @@ export class Transaction implements TransactionScope {
    */
   get stalledFor(): number | undefined {
     if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
-    // A wait for a lock, or of one manual savepoint for another, doesn't count as a stall, because each has a warning of its own.
+    // The transaction doesn't count as stalled while its code waits for a lock, or while a savepoint without a callback waits for another
+    // such savepoint. Each of those waits has a warning of its own.
     const waitsForLock = [...(this.root.waits ?? [])].some(({ atStore }) => atStore !== undefined);
     return this.isBusy || waitsForLock || this.queue.hasSecondManual
       ? 0
@@ -288,7 +300,7 @@ export class Transaction implements TransactionScope {
     return this.queue.hasWaitingWork;
   }
 
-  /** The level that has the connection: the newest open savepoint, or else the root. */
+  /** The newest open savepoint, or the transaction itself if there is none. The next statement on the connection runs in it. */
   get newestLevel(): Level {
     return this.queue.top;
   }
@@ -301,7 +313,10 @@ export class Transaction implements TransactionScope {
     return this.outcomeKnown.promise;
   }
 
-  /** The innermost frame of this transaction around the running code. Undefined if the code runs outside the transaction. */
+  /**
+   * The innermost entry of the async context that belongs to this transaction or one of its savepoints. Undefined if the running code is
+   * outside the transaction.
+   */
   get frame(): LevelFrame | undefined {
     for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
       if (isLevelFrame(frame) && frame.transaction === this) return frame;
@@ -323,7 +338,10 @@ export class Transaction implements TransactionScope {
     );
   }
 
-  /** Runs work in a new frame of a level. By default, that is the level which the running code is already in, or else the root. */
+  /**
+   * Runs work in an async context that puts it inside this transaction. The work gets the savepoint `wanted`. By default, it stays in the
+   * savepoint that the running code is in, if any.
+   */
   enter<T>(work: () => T, joinsAllQueries = false, wanted?: Level): T {
     const around = this.frame;
     const level = wanted ?? around?.node ?? this.root;
@@ -337,8 +355,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs a query that has passed the gate. It calls `inside` when the connection is free, or `late` if the transaction has ended first. A
-   * write rejects if its level was rolled back: see {@link refusesWrites}.
+   * Queues a query of the application. It calls `inside` when the connection is free, or `late` if the transaction has ended first. A write
+   * rejects if its transaction or savepoint was rolled back: see {@link refusesWrites}.
    */
   query<T>(
     statement: Statement,
@@ -389,8 +407,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * A read such as `SELECT create_order()` waits for the savepoint of other code. The function may write, so the read must wait as long as
-   * a write does. The read counts as plain once the database's list of writing functions shows that it calls none of them.
+   * Decides whether a SELECT that calls a function, as in `SELECT create_order()`, may write. If so, the SELECT must wait for the savepoint
+   * of other code as long as a write does. It counts as a plain read once the database's list of writing functions shows that it calls none
+   * of them.
    */
   private classifyRead(request: ConnectionRequest, sql: string): void {
     const known = this.link.source?.functions;
@@ -409,7 +428,7 @@ export class Transaction implements TransactionScope {
   /**
    * Records that the running code may write, through a client whose queries the library can't see.
    *
-   * @throws the level of the running code was rolled back.
+   * @throws the transaction or savepoint of the running code was rolled back.
    */
   noteUnseenWrite(): void {
     const { level } = this;
@@ -465,15 +484,16 @@ export class Transaction implements TransactionScope {
       const slot = entering instanceof Slot ? entering : await entering;
       try {
         if (slot !== undefined && (slot === entering || slot.isFlushed || this.admits(request, mayBeLate))) {
-          // A lock or a new savepoint needs the tenant settings of its level. For a query, the gate applies them.
+          // Before a lock is taken or a savepoint begins, this restores the calling code's session settings, such as its tenant. For a
+          // query, `QueueingGate` does that.
           const needsSettings = purpose === 'lock' || purpose === 'begin' || purpose === 'manual begin';
           const preparing = needsSettings ? this.link.settings?.apply(level) : undefined;
           if (preparing !== undefined) await preparing;
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } catch (error) {
-        // The lock may be lost while a SAVEPOINT or RELEASE runs. The caller should get the `LockLostError`, not the driver's error. For a
-        // query the gate replaces the error, but these statements pass no gate.
+        // The lock may be lost while a SAVEPOINT or RELEASE runs. The caller should get the `LockLostError`, not the driver's error. The
+        // errors of ordinary queries are replaced in `QueueingGate`, which these statements don't pass.
         const isOfSavepoint = purpose === 'begin' || purpose === 'manual begin' || purpose === 'release';
         throw isOfSavepoint && this.hasLocks && this.failure instanceof LockLostError
           ? this.refusal()
@@ -499,7 +519,7 @@ export class Transaction implements TransactionScope {
     return isInTime && !this.refuses(request, mayBeLate);
   }
 
-  /** Whether a request must reject because its level was rolled back. Reads and rollbacks never do. */
+  /** Whether a request must reject because its transaction or savepoint was rolled back. Reads and rollbacks never reject for that. */
   private refuses({ purpose, level }: ConnectionRequest, mayBeLate: boolean): boolean {
     return (
       purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone)
@@ -569,8 +589,9 @@ export class Transaction implements TransactionScope {
   /**
    * Releases a call's savepoint and begins it again, just before the call's method runs.
    *
-   * In `Promise.all([this.sell(1), this.sell(1)])`, the second call may have begun its savepoint before it waits for its turn at the key.
-   * The writes of the first call are then interleaved into that savepoint. If the second call fails, its rollback must not undo them.
+   * In `Promise.all([this.sell(1), this.sell(1)])`, the second call may have begun its savepoint before it waits for the first call to
+   * finish with the key. The writes of the first call then run inside that savepoint. If the second call fails, its rollback must not undo
+   * them.
    */
   async restart(level: Level): Promise<void> {
     if (level.enclosing === undefined || !level.mayHaveWrites) return;
@@ -583,8 +604,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Called when the code of a level has thrown. Waits until the level's un-awaited queries have ended, for {@link MAX_QUERY_LOOP_MS} at
-   * most.
+   * Called when the code in a transaction or savepoint has thrown. Waits until that code's un-awaited queries have ended, for {@link
+   * MAX_QUERY_LOOP_MS} at most.
    *
    * In `void audits.save(entry); throw new BadRequestException()`, the INSERT of that `save()` would reject after the rollback. The
    * rejection has no handler, and would end the process. If no lock is involved, the rollback is left to the client.
@@ -595,13 +616,14 @@ export class Transaction implements TransactionScope {
     level.isFailing = true;
     while (this.isOpen && !level.isUndone) {
       const { activeAt } = level;
-      // Waits for two ticks, because an inner savepoint lets one tick go by before it requests its RELEASE.
+      // Waits for two ticks of the event loop, because an inner savepoint lets one tick go by before it requests its RELEASE.
       await nextImmediate().then(() => nextImmediate());
       this.stopStreams(level);
       const left = deadline - performance.now();
       if (left <= 0) break;
       if (this.queue.hasWorkIn(level) || this.pendingWork?.hasOperationIn(level)) await this.nextChange(left);
-      // On a busy machine, a whole query can fit into those two ticks. Its savepoint may then be in the pause before its RELEASE.
+      // Stops waiting only if no query has run during the two ticks of the event loop above. On a busy machine, a whole query can fit into
+      // them, and its savepoint may be just about to request its RELEASE.
       else if (level.activeAt === activeAt) break;
     }
     level.isFailing = false;
@@ -653,7 +675,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs the method of a transactional call in a level of its own, so that the method's writes are undone if it throws.
+   * Runs the method of a transactional call in a savepoint, so that the method's writes are undone if it throws. No savepoint is begun if
+   * the call has begun this transaction, or has a savepoint in it already.
    *
    * Un-awaited work may make the call after the transaction has committed. Then `afresh` takes the lock again, and commits separately.
    */
@@ -712,8 +735,8 @@ export class Transaction implements TransactionScope {
   }
 
   async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
-    // A manual savepoint has no frame. So the library can't tell whether the code of the call that began the savepoint runs inside it or
-    // beside it. If such a savepoint is rolled back, the outcome is in doubt.
+    // Collects the savepoints that this call has begun without a callback, as by `startTransaction()`. The async context can't show whether
+    // the call's code runs inside such a savepoint or beside it. So if one is rolled back, the outcome is reported as in doubt.
     const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
     const own = isLevel(node) ? node : this.root;
     const levels = [own, this.root, ...manual];
@@ -721,8 +744,8 @@ export class Transaction implements TransactionScope {
     const [isKept, isCommitted, ...areManualKept] = await Promise.all(
       levels.map(({ ended }) => ended.promise),
     );
-    // A savepoint that was released is still undone if the savepoint around it is rolled back. That outer savepoint has no frame if
-    // MikroORM has begun it, so `isUndone` is checked too.
+    // A savepoint that was released is still undone if the savepoint around it is rolled back. The async context doesn't show that outer
+    // savepoint if MikroORM has begun it, so `isUndone` is checked too.
     if (!isKept || !isCommitted || own.isUndone || isRawUndone?.() === true) return 'undone';
     if (!areManualKept.includes(false)) return 'stored';
     const { wording } = this;
@@ -759,8 +782,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Adds a function that {@link end} calls, the last one added first. If the link has `releasesBeforeRollback`, the functions are called
-   * before the ROLLBACK is sent.
+   * Registers a function that {@link end} calls after the commit or rollback, the last one added first. If the database client's adapter
+   * sets `releasesBeforeRollback`, as TypeORM's does, the functions are called before the ROLLBACK is sent.
    */
   onEnd(cleanUp: () => Promise<void> | void): void {
     (this.cleanUps ??= []).push(cleanUp);
@@ -849,7 +872,11 @@ export class Transaction implements TransactionScope {
     this.queue.dismiss();
   }
 
-  /** @throws the transaction has failed, for example because a lock was lost. */
+  /**
+   * Checks before the COMMIT that the transaction's locks are still held.
+   *
+   * @throws the transaction has failed, for example because a lock was lost.
+   */
   checkLocks(): void {
     if (this.checks !== undefined) for (const check of this.checks) check();
     if (this.failure !== undefined) throw this.failure;
@@ -913,8 +940,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Called when the database has committed or rolled back. A link with `releasesBeforeRollback`, such as TypeORM's, has it called before
-   * the ROLLBACK is sent. Runs the functions of {@link onEnd}, which release the locks that were taken inside the transaction.
+   * Called when the database has committed or rolled back. Runs the functions of {@link onEnd}, which release the locks that were taken
+   * inside the transaction. If the database client's adapter sets `releasesBeforeRollback`, as TypeORM's does, this is called before the
+   * ROLLBACK is sent.
    */
   end(isCommitted: boolean): Promise<void> {
     if (this.isOpen || this.isEnding) this.decide(isCommitted ? 'committed' : 'undone');
@@ -977,7 +1005,10 @@ export class Transaction implements TransactionScope {
     return this.link.source?.wording ?? PLAIN_WORDING;
   }
 
-  /** Closes the open streams of a level. A stream keeps the connection until it is read, and the application may never read it. */
+  /**
+   * Closes the streams of rows that are open in a transaction or savepoint. A stream keeps the connection until it is read, and the
+   * application may never read it.
+   */
   private stopStreams(level: Level): void {
     for (const { request, stop } of this.queue.running) if (request.level.isInside(level)) stop?.();
   }
@@ -1000,8 +1031,9 @@ function isLevel(node: TreeNode): node is Level {
 }
 
 /**
- * How long a commit waits for savepoints, queued queries, and the end of the next nested call, unless the `ttl` is longer. Two parallel
- * un-awaited loops of queries get this time too, because one of the loops always has a query in the queue.
+ * How long a commit waits for un-awaited work: open savepoints, queued queries, and the end of the next nested call. If the lock's `ttl` is
+ * longer, the commit waits for that time instead. Two parallel un-awaited loops of queries get this time too, because one of the loops
+ * always has a query in the queue.
  */
 const MAX_SETTLE_MS = 10_000;
 

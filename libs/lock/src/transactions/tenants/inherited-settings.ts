@@ -35,7 +35,10 @@ interface Context {
   askCatalog(): Promise<TenantCatalog>;
 }
 
-/** The error for a query in this level, if an inherited setting may show it other rows. The connection must have the level's settings. */
+/**
+ * Returns an error if a savepoint has chosen its own tenant, but has inherited another session setting, such as `app.bypass`, that may show
+ * its query other rows. The connection must have the savepoint's settings already.
+ */
 export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
   const { values } = context;
   const chain = settingsChainOf(level);
@@ -80,14 +83,16 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // Not every change conflicts with an inherited setting. A doubtful savepoint may rely on its caller's user or tenant. The same goes
-      // for code that only takes a role, or turns a switch on.
+      // Picks the settings of this savepoint that conflict with the inherited one. If the inherited setting may bypass row-level security,
+      // all changes conflict. Otherwise a nested locked call may rely on its caller's user or tenant, and so may code that only takes a
+      // role, or turns a switch on.
       const choosers = changed.filter(
         ([chosenName, { isOfHook, value }]) =>
           mayBypass ||
           (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
-      // A scope must not keep its method's bypass, even if it sets the same tenant that the method has.
+      // A nested transaction that would have had its own connection without the lock must not keep a setting of its method that bypasses
+      // row-level security. So its query rejects even if it sets the same tenant that the method has.
       const isOfMethod = !entry.isOfHook || isLocal(name, entry);
       const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);

@@ -12,13 +12,16 @@ import { settingsChainOf } from './setting-values.js';
 
 interface Owner extends TreeNode {
   readonly settingsOf: Level;
-  /** Whether the running code is a start hook that runs again for a nested call: see `start-hook-replay.ts`. */
+  /**
+   * Whether the running code is a transaction's start hook, such as `onBegin`, that runs again for a nested call: see
+   * `start-hook-replay.ts`.
+   */
   readonly isReplay: boolean;
 }
 
 /**
- * The level whose settings a query through this handle gets. That is the level of the running code, without the scopes (savepoints with
- * `ownsSettings`) that the code has entered since it got the handle.
+ * The transaction or savepoint whose session settings, such as a tenant, a query through a `tx` gets. That is the savepoint of the running
+ * code, but without the nested transactions with their own settings (`ownsSettings`) that the code has entered since it got the `tx`.
  */
 function ownerThrough(handle: Level, running: Level): Level {
   const chain = settingsChainOf(running);
@@ -27,7 +30,10 @@ function ownerThrough(handle: Level, running: Level): Level {
   return chain[chain.slice(0, position).findLastIndex(({ ownsSettings }) => ownsSettings) + 1];
 }
 
-/** Runs an operation of a handle, so that its statements get the settings that belong to the handle. */
+/**
+ * Runs an operation of a `tx` or entity manager, so that its statements get that object's session settings, such as the tenant, even if the
+ * calling code is in a savepoint with other settings.
+ */
 export function runThroughHandle<T>(handle: Level, running: Level, work: () => T): T {
   if (handle === running) return work();
   const owner = ownerThrough(handle, running);
@@ -38,7 +44,10 @@ export function runAsStartHook<T>(level: Level, hook: () => T): T {
   return runInside(nodeOf(level, true), hook);
 }
 
-/** The node that gives the running code the settings of another level. Undefined if the code has the settings of its own level. */
+/**
+ * Finds the entry of the async context that gives the running code the session settings of another transaction or savepoint, as when the
+ * code uses an outer `tx`. Undefined if the code has the settings of its own savepoint.
+ */
 export function settingsOwnerAround(): Owner | undefined {
   let found: Owner | undefined;
   for (let frame = currentFrame(); frame && frame.node.kind !== 'transaction'; frame = frame.outer) {

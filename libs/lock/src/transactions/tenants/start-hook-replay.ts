@@ -25,15 +25,27 @@ interface Context {
   processDeferred(): Promise<void>;
 }
 
-/** @param hasSetTenant - whether the start hooks have set a tenant when this transaction began */
+/**
+ * Runs the application's hooks for the start of a transaction, such as `onBegin`, again for a nested call.
+ *
+ * @param hasSetTenant - whether those hooks have set a tenant when this transaction began
+ */
 export type StartHook = (hasSetTenant: boolean) => Promise<unknown>;
 
-/** Records what the start hooks of one transaction have done, and runs them again if that is safe. */
+/**
+ * Records what the hooks at the start of one transaction, such as `onBegin`, have done. Runs them again for a nested call, which may have
+ * another tenant, if that is safe.
+ */
 export class StartHookReplay {
-  /** The statements of the start hooks that may have changed a setting. */
+  /**
+   * The statements that may have changed a session setting, among those that hooks such as `onBegin` have sent at the transaction's start.
+   */
   private setters: Query[] | undefined;
   private hasWritten = false;
-  /** Whether the start hooks have done more than set constants, for example read a table or called a function. */
+  /**
+   * Whether the hooks at the transaction's start, such as `onBegin`, have done more than set constants, for example read a table or called
+   * a function.
+   */
   private doesMoreThanSet = false;
 
   constructor(
@@ -45,7 +57,10 @@ export class StartHookReplay {
     return this.setters !== undefined;
   }
 
-  /** Call this with each statement of the start hooks. `setter` is the statement with its parameters, if it may change a setting. */
+  /**
+   * Call this with each statement that a hook such as `onBegin` sends at the transaction's start. `setter` is the statement with its
+   * parameters, if it may change a session setting.
+   */
   note(statement: Statement, setter: Query | undefined): void {
     this.hasWritten ||= effectOf(statement) === 'rows' && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
     this.doesMoreThanSet ||=
@@ -54,11 +69,14 @@ export class StartHookReplay {
     (this.setters ??= []).push(setter);
   }
 
-  /** Call this before the method of a nested call. Resolves to whether the hook has chosen another tenant for that call. */
+  /**
+   * Runs a transaction's start hook, such as `onBegin`, again before the method of a nested call. Resolves to whether the hook has chosen
+   * another tenant for that call.
+   */
   run(hook: StartHook): Promise<boolean> | undefined {
     const { level } = this.link.transaction;
-    // A hook that has written rows must not run twice. A call directly inside a transaction of the application needs no replay, because it
-    // would have that transaction's tenant without the lock, too.
+    // The hook doesn't run again if it has written rows, which would be written twice. It doesn't run for a call directly inside a
+    // transaction of the application either, because that call would have the transaction's tenant without the lock, too.
     return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
@@ -122,8 +140,8 @@ export class StartHookReplay {
     await values.loadValues(level, tenants);
     const isNew = tenants.some((name) => {
       const [entry, before] = [own.get(name) ?? {}, lastHookEntry(around.get(name))];
-      // An empty tenant isn't a new one: it comes from a callback that has lost its async context. But emptying a switch that was on
-      // counts.
+      // An empty tenant doesn't count as a new one, because a hook sets it when a callback has lost its async context. But it counts if the
+      // hook empties an on/off setting that was on, such as `app.bypass`.
       return !hasSameValue(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();
