@@ -11,21 +11,24 @@ import { processGlobal } from '../../utils/process-global.js';
 
 const running = processGlobal('follow-up', () => new AsyncLocalStorage<FollowUp>());
 
-/** The lists that a follow-up is in, one per application. Each value is the label of that application's call around the `afterCommit()`. */
+/**
+ * The lists in which one `afterCommit()` callback is tracked, one list per application. Each value is the name of that application's locked
+ * method around the `afterCommit()`.
+ */
 export type FollowUpOwners = ReadonlyMap<FollowUps, string>;
 
 export class FollowUp {
   private resolve: (() => void) | undefined;
   readonly ended = new Promise<void>((resolve) => (this.resolve = resolve));
   private readonly owners: FollowUpOwners;
-  /** Whether the callback has not begun yet. */
+  /** Whether the `afterCommit()` callback has not begun yet. */
   isWaiting = true;
 
   /**
-   * If `afterCommit()` is called inside another follow-up and outside any locked call, the new follow-up joins the lists of that other
-   * follow-up.
+   * Tracks one `afterCommit()` callback, and adds it to the lists of `owners`, so that those applications' shutdowns wait for it.
    *
-   * Outside any locked call and any follow-up, the new follow-up is in no list, so no shutdown waits for it.
+   * If `afterCommit()` is called outside any locked call, `owners` is empty. Inside another `afterCommit()` callback, the new callback then
+   * joins the lists of that other one. Otherwise it is in no list, and no shutdown waits for it.
    */
   constructor(
     owners: FollowUpOwners,
@@ -51,7 +54,7 @@ export class FollowUp {
 
 const always = (): boolean => true;
 
-/** The follow-ups of one application's calls. */
+/** The unfinished `afterCommit()` callbacks of one application's locked calls, so that the shutdown and tests can wait for them. */
 export class FollowUps {
   private readonly labels = new Map<FollowUp, string>();
 
@@ -67,13 +70,19 @@ export class FollowUps {
     this.labels.delete(followUp);
   }
 
-  /** Removes the follow-up that the running code is inside. Otherwise a callback that calls `app.close()` would wait for itself. */
+  /**
+   * Stops tracking the `afterCommit()` callback that the running code is inside. Otherwise a callback that calls `app.close()` would wait
+   * for itself.
+   */
   removeCurrent(): void {
     const own = running.getStore();
     if (own !== undefined) this.delete(own);
   }
 
-  /** Stops tracking the due follow-ups that pass `isChosen`, and returns how many were removed for each method's label. */
+  /**
+   * Stops tracking the `afterCommit()` callbacks that pass `isChosen` and whose transactions have ended. Returns how many were removed, by
+   * the name of their locked method.
+   */
   abandon(isChosen: (followUp: FollowUp) => boolean = always): ReadonlyMap<string, number> {
     const counts = new Map<string, number>();
     for (const [followUp, label] of this.labels) {

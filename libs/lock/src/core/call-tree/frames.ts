@@ -23,7 +23,7 @@ import type { FollowUps } from './after-commit-follow-ups.js';
 export interface Frame {
   outer: Frame | undefined;
   node: TreeNode;
-  /** Set if the node is a transaction: see `ScopeFrame`. */
+  /** The transaction that this entry of the async context stands for, if any: see `ScopeFrame`. */
   transaction?: unknown;
   /**
    * Set inside `lease.run()` on a lease from `acquire()` or `lead()`, unless the lock is a transaction. If that run ends before the lease
@@ -34,13 +34,16 @@ export interface Frame {
   readonly isStoreRequest?: boolean;
 }
 
-/** Describes code that is waiting for other code in the same call tree, such as a nested call that waits for its turn at a key. */
+/**
+ * Describes code that is waiting for other code under the same locked call or transaction, such as a nested call that waits for a parallel
+ * one with the same key. Used to detect deadlocks.
+ */
 export interface Wait {
   /** The calls and transactions that must end before this wait can end. */
   blockers(): readonly TreeNode[];
   /**
-   * Set if a call inside a transaction is waiting for a key at the store. The call tree doesn't know who holds that key, so the wait has no
-   * blockers.
+   * Set if a call inside a transaction is waiting for a key at the lock store. This process doesn't know who holds that key, so
+   * `blockers()` is empty.
    */
   readonly atStore?: { readonly key: string; readonly askedAt: number; readonly waitTime: number };
 }
@@ -54,11 +57,11 @@ export interface TreeNode {
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /**
-   * Whether the node no longer counts, so that un-awaited code which began inside it runs as if outside it.
+   * Whether this call or transaction no longer counts, so that un-awaited code which began inside it runs as if outside it.
    *
-   * A call is over once its work has ended and it begins to release its locks. A transaction is over once it is committed, or forgotten
-   * (`Level.isForgotten`). A call that lost its lock and a rolled-back transaction with locks are never over, because their un-awaited code
-   * must still fail.
+   * A call is over once its work has ended and it begins to release its locks. A transaction is over once it is committed, or has ended
+   * without ever having a lock (`Level.isForgotten`). A call that lost its lock and a rolled-back transaction with locks are never over,
+   * because their un-awaited code must still fail.
    */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
@@ -87,8 +90,8 @@ export interface CallNode extends TreeNode {
   /** Whether the call's work has ended, or its lease was released by hand. An un-awaited nested call may still keep the locks held. */
   readonly isDone: boolean;
   /**
-   * True if an event listener has made this call, and the call has both a transaction and a key that the event's sender holds. The sender
-   * must then not commit without this call.
+   * True if an event listener has made this call, and the call has both a transaction and a key that the code which emitted the event
+   * holds. That code must then not commit without this call.
    */
   readonly commitsWithSender?: boolean;
   /** Resolves when the call's work has ended. */
@@ -114,14 +117,17 @@ export interface Sender {
 /** Tells a listener which code has emitted its event. The patched `emit()`, `emitAsync()` and `publish()` set it. */
 export const senders = processGlobal('senders', () => new AsyncLocalStorage<Sender | undefined>());
 
-/** The innermost frame around the running code. Its chain may include calls and transactions that are over. */
+/**
+ * The innermost entry in the chain of locked calls and transactions around the running code, from `AsyncLocalStorage`. The chain may
+ * include calls and transactions that have ended.
+ */
 export function currentFrame(): Frame | undefined {
   return frames.getStore();
 }
 
 /**
- * Like {@link currentFrame}, but skips the nodes that are over, and removes them from the chain. Otherwise a locked method that schedules
- * itself again with a timer would keep all its earlier runs in memory.
+ * Like {@link currentFrame}, but skips the calls and transactions that no longer count (`isOver`), and removes them from the async context.
+ * Otherwise a locked method that schedules itself again with a timer would keep all its earlier runs in memory.
  */
 export function activeFrame(): Frame | undefined {
   const innermost = firstActiveFrame(frames.getStore());
@@ -152,16 +158,16 @@ export function runAt<T>(frame: Frame | undefined, work: () => T): T {
 }
 
 /**
- * Sets the frame for the rest of the running code, without a callback as in {@link runAt}. The frame also leaks to the callers of that
- * code, back to the last `await`, and to everything that those callers start afterwards.
+ * Sets the library's async context for the rest of the running code, without a callback as in {@link runAt}. As always with `enterWith`,
+ * the context also leaks to the callers of that code, back to the last `await`, and to everything that those callers start afterwards.
  */
 export function enterFrame(frame: Frame): void {
   frames.enterWith(frame);
 }
 
 /**
- * Runs a strategy's acquire or release, and flags the frame as a store request. A strategy may keep its locks in the application's
- * database, and its queries then rightly run outside the transaction of the running code.
+ * Runs a strategy's acquire or release, and marks that in the async context. A strategy may keep its locks in the application's database.
+ * The mark tells the library that those queries rightly run outside the transaction of the running code.
  */
 export function runAsStoreRequest<T>(request: () => T): T {
   const frame = currentFrame();
@@ -172,7 +178,7 @@ export function runInside<T>(node: TreeNode, work: () => T): T {
   return frames.run({ outer: activeFrame(), node }, work);
 }
 
-/** The nodes from a frame outwards. */
+/** Lists the locked calls, transactions and other nodes of an async context, the innermost first. */
 export function nodesOf(innermost: Frame | undefined): readonly TreeNode[] {
   const nodes: TreeNode[] = [];
   for (let frame = innermost; frame !== undefined; frame = frame.outer) nodes.push(frame.node);
@@ -183,7 +189,7 @@ export function isCall(node: TreeNode): node is CallNode {
   return node.kind === 'call';
 }
 
-/** The innermost locked call around a frame that still holds its locks. */
+/** The innermost locked call in an async context that still holds its locks. */
 export function holderAround(innermost: Frame | undefined): CallNode | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (isCall(frame.node) && frame.node.isHolding) return frame.node;
@@ -191,7 +197,7 @@ export function holderAround(innermost: Frame | undefined): CallNode | undefined
   return undefined;
 }
 
-/** The keys that the calls around a frame hold. */
+/** The keys that the locked calls in an async context hold. */
 export function heldKeys(innermost: Frame | undefined): readonly string[] {
   const keys: string[] = [];
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {

@@ -16,7 +16,7 @@ import type { TimeLimit } from './hold-at-most-timer.js';
 import { TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 import { Latch } from '../../utils/promises.js';
 
-/** A lock that a store has granted. The hold that acquired the lock and all holds that borrow it share this object. */
+/** A lock that a store has granted. The call that acquired the lock and all nested calls that reuse it share this object. */
 export interface GrantedLock {
   readonly key: string;
   readonly lease: StrategyLease;
@@ -25,7 +25,9 @@ export interface GrantedLock {
   readonly limit: number | undefined;
 }
 
-/** What a hold needs to know of the transaction that relies on it. */
+/**
+ * What the holder of a lock needs to know about a transaction that relies on the lock, in order to release the lock only after the commit.
+ */
 export interface PendingCommit {
   /** Whether the transaction's commit is under way. */
   readonly isEnding: boolean;
@@ -41,35 +43,45 @@ export interface PendingCommit {
 }
 
 export interface HoldListener {
-  /** Called once, when the hold has ended. `failure` is set if the store did not confirm the release. */
+  /** Called once, when a call or transaction has given up its key. `failure` is set if the store did not confirm the release. */
   ended(failure?: { readonly error: unknown }): void;
 }
 
 /**
- * The right of one call or transaction to one key. The key was either acquired from the store, or borrowed from the hold of a caller.
+ * The right of one call or transaction to one key. The key was either acquired from the store, or borrowed from an outer call or
+ * transaction that has it already.
  *
- *     held ──► left: its owner is done, borrowers still run ──► ended: released, or its turn is passed on
+ *     held ──► left: its owner is done, borrowers still run ──► ended: released, or the next nested call gets the key
  */
 export class Hold implements TurnTaker {
-  /** For a borrower with the option `limit`: how many borrowers may run at the same time. Undefined if this hold must run alone. */
+  /**
+   * For a nested call with the option `limit` that reuses an outer lock: how many such calls may run at the same time. Undefined if this
+   * call must run alone.
+   */
   turnLimit: number | undefined;
-  /** The `holdAtMost` limits that end this hold: that of its owner, and those of the calls that it borrows from. */
+  /** The `holdAtMost` timers that end this call's right to the key: its own timer, and those of the outer calls whose lock it reuses. */
   timeLimits: readonly TimeLimit[];
-  /** The transaction that this hold protects. If that transaction's commit is under way, the release waits for the commit. */
+  /** The transaction that this lock protects. If that transaction's commit is under way, the release waits for the commit. */
   transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
-  /** Called if the owner leaves before {@link markUsed}, as when the call could not get another of its keys. */
+  /** Called if the call gives up the key before {@link markUsed}, as when it could not get another of its keys. */
   onUnused: (() => void) | undefined;
-  /** The queue in which the nested calls that borrow this hold wait for their turns. */
+  /** The queue that makes nested calls which reuse this lock run one at a time. */
   turns: TurnQueue | undefined;
-  /** Borrowers with a `limit` run in parallel. If they make exclusive nested calls for this key, those calls take turns in this queue. */
+  /**
+   * Nested calls with a `limit` that reuse this lock run in parallel. If they in turn make exclusive nested calls for the same key, this
+   * queue makes those run one at a time.
+   */
   private upgrades: TurnQueue | undefined;
-  /** The queue in which this hold waits for its own turn. */
+  /** The queue in which this nested call waits until parallel calls that reuse the same outer lock are done. */
   private queue: TurnQueue | undefined;
-  /** How long and with which signal this hold will wait for its turn. Cleared once {@link takeTurn} has begun. */
+  /**
+   * How long and with which signal this nested call will wait for parallel calls that reuse the same outer lock. Cleared once {@link
+   * takeTurn} has begun that wait.
+   */
   private turnOptions: TurnOptions | undefined;
   private borrowers: Set<Hold> | undefined;
-  /** The hold that got the lock from the store: this hold itself, or its outermost lender. */
+  /** The `Hold` that got the lock from the store: this object itself, or that of the outermost call or transaction whose lock it reuses. */
   readonly first: Hold;
   private isLeft = false;
   private isUsed = false;
@@ -95,8 +107,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Whether the lock is a database transaction that ends when this hold is released, as with `typeormLock()`. False if the lock has joined
-   * an outer transaction (`isForeign`), which ends later.
+   * Whether the lock is a database transaction that ends when this call releases the lock, as with `typeormLock()`. False if the lock has
+   * joined an outer transaction (`isForeign`), which ends later.
    */
   get ownsTransaction(): boolean {
     const { transaction } = this.granted.lease;
@@ -104,8 +116,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * One of these signals aborts when the lock is lost. Reading them also lets the strategy notice that its lease has expired, even if the
-   * strategy's timer is late.
+   * The abort signals of the lease and of the `holdAtMost` timers. One of them aborts when the lock is lost. Reading them also lets the
+   * strategy notice that its lease has expired, even if the strategy's timer is late.
    */
   get signals(): readonly AbortSignal[] {
     const signals = [this.granted.lease.signal];
@@ -130,8 +142,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Lends the key to a nested call or transaction, and returns the borrower's hold. The lock stays held until that hold ends. Without
-   * `turnOptions`, the borrower runs at once instead of waiting for a turn.
+   * Lets a nested call or transaction reuse this lock, and returns a new `Hold` for that borrower. The lock stays held until the borrower
+   * is done. With `turnOptions`, the borrower waits for parallel borrowers of the same key. Without them, it runs at once.
    */
   lendTo(owner: TreeNode, limit: number | undefined, turnOptions: TurnOptions | undefined): Hold {
     this.checkReentry(limit);
@@ -144,8 +156,9 @@ export class Hold implements TurnTaker {
       loan.turnLimit = this.turnLimit;
       return loan;
     }
-    // If the lock is held with a `limit`, the store has granted only one permit. Calls nested in the holder have returned above, but calls
-    // that borrow the permit from a transaction must take turns. If the lock is exclusive, borrowers with a `limit` share a turn.
+    // Decides whether the nested call may run in parallel with other calls that reuse this lock. If the lock is held with a `limit`, the
+    // store has granted only one permit, so calls that get that permit from a transaction run one at a time. (Calls nested in the holder
+    // itself have returned above.) If the lock is exclusive, nested calls with a `limit` may run together.
     loan.turnLimit = isShared ? undefined : limit;
     if (loan.turnLimit !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
     loan.queueAt(this.turns, turnOptions);
@@ -182,8 +195,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Called when the owner of the hold is done. The hold ends at once, unless it must wait for its last borrower or for a commit that is
-   * under way. Never rejects.
+   * Called when the call or transaction that has the key is done. The key is given up at once, unless nested calls still use it, or a
+   * commit is under way. Never rejects.
    */
   leave(): Promise<void> {
     this.isLeft = true;
@@ -193,8 +206,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Ends the hold even if borrowers are still running. Only commits that are under way are awaited, so that the next holder reads their
-   * writes.
+   * Gives up the key even if nested calls that use it are still running. Only commits that are under way are awaited, so that the next
+   * holder reads their writes.
    */
   end(): Promise<void> {
     const commits: Promise<void>[] = [];
@@ -204,7 +217,7 @@ export class Hold implements TurnTaker {
       commits.length === 0 ? this.endNow() : Promise.all(commits).then(() => this.endNow()));
   }
 
-  /** Resolves when the hold has ended. */
+  /** Resolves when the key has been given up: released in the store, or returned to the outer call that it was borrowed from. */
   ended(): Promise<void> {
     return this.ending ?? (this.hasEnded ??= new Latch()).promise;
   }
@@ -235,7 +248,8 @@ export class Hold implements TurnTaker {
 
   private async returnToLender(lender: Hold): Promise<void> {
     lender.borrowers?.delete(this);
-    // Each hold in a long chain of un-awaited calls ends its lender. Doing so in a later microtask avoids a stack overflow.
+    // If the outer call is done already, its last nested call gives up the key for it. This happens in a later microtask, because a long
+    // chain of un-awaited calls would otherwise overflow the stack.
     if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
     this.notifyEnded();
   }

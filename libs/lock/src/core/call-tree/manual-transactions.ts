@@ -26,28 +26,34 @@ import type { Hold } from './hold.js';
 import type { TransactionScope } from './transaction-scope.js';
 import { TurnQueue } from './turn-queue.js';
 
-/** The state of one key that calls under a {@link ManualTransactionNode} have requested. */
+/**
+ * The state of one key that locked calls have requested while a transaction of `startTransaction()` is open around them. Those calls share
+ * one lock.
+ */
 export interface SharedKey {
-  /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow that call's hold. */
+  /** Lets only one call at a time request the key from the store. The other calls wait here, and then reuse that call's lock. */
   readonly requestQueue: TurnQueue;
-  /** The hold that the calls share. It ends when its last borrower leaves, which is either a call or the transaction. */
+  /** The lock that the calls share. It is released when its last user is done, which is either a call or the transaction. */
   hold: Hold | undefined;
   /** Set once the transaction keeps the key until its end. Resolves when the transaction is ready for queries that rely on the lock. */
   keeping: Promise<void> | undefined;
 }
 
 /**
- * Finds the node of a manual transaction that has keys. A call that gets the transaction's query runner as an argument may not have the
- * node in its own async context.
+ * Maps a transaction of `startTransaction()` to the object that tracks its keys. A call that gets the transaction's query runner as an
+ * argument may not find that object in its own async context.
  */
 const nodesWithKeys = processGlobal('marks', () => new WeakMap<TransactionScope, ManualTransactionNode>());
 
-/** The holds that open manual transactions are keeping until their end. */
+/** The locks that open transactions of `startTransaction()` are keeping until their end. */
 const keptHolds = processGlobal('kept-by-hand', () => new Set<Hold>());
 
 export class ManualTransactionNode implements TreeNode {
   readonly kind = 'mark';
-  /** True until the next microtask after the node was created, so only during the synchronous code that began the transaction. */
+  /**
+   * True only during the synchronous code that began the transaction, until the next microtask. `enterManualTransaction` uses it to
+   * recognize transactions that one loop begins side by side.
+   */
   isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
 
@@ -58,7 +64,10 @@ export class ManualTransactionNode implements TreeNode {
     readonly isCertain: boolean,
   ) {}
 
-  /** The node lasts while the COMMIT is under way, because borrowers can't see the transaction's writes until the COMMIT is done. */
+  /**
+   * Whether the transaction has ended. It still counts as open while the COMMIT is under way, because calls that share its locks can't see
+   * its writes until the COMMIT is done.
+   */
   get isOver(): boolean {
     return !this.transaction.isOpen && !this.transaction.isEnding;
   }
@@ -75,7 +84,10 @@ export class ManualTransactionNode implements TreeNode {
     return shared;
   }
 
-  /** The shared key from which this hold was borrowed, directly or through other borrowers. Undefined if the hold came from elsewhere. */
+  /**
+   * If a call got its lock by sharing it with the other calls in this transaction, directly or through an outer call, returns the state of
+   * that shared key. Otherwise undefined.
+   */
   lenderOf({ granted }: Hold): SharedKey | undefined {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
     return shared?.hold?.granted === granted ? shared : undefined;
@@ -83,7 +95,7 @@ export class ManualTransactionNode implements TreeNode {
 
   /**
    * Called when a locked call sends a query through this transaction. Makes the transaction keep the call's key until the transaction ends.
-   * Resolves when the query may run. Returns undefined if the call has not borrowed its hold from this node.
+   * Resolves when the query may run. Returns undefined if the call's lock is not one that the calls in this transaction share.
    */
   keep(call: CallNode, loan: Hold, failsWithIt: boolean): Promise<void> | undefined {
     const { transaction } = this;
@@ -92,7 +104,8 @@ export class ManualTransactionNode implements TreeNode {
     if (shared === undefined || hold === undefined) return undefined;
     const { key } = hold.granted;
     transaction.expectLock(call, key);
-    // These signals include the `holdAtMost` of the call, which must free the key even if the method hangs.
+    // Fails the transaction if the lock is lost. The signals include the call's `holdAtMost`, which must free the key even if the method
+    // hangs.
     if (failsWithIt) transaction.onEnd(transaction.dependOn(() => loan.signals));
     if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
       return shared.keeping ?? Promise.resolve();
@@ -101,7 +114,10 @@ export class ManualTransactionNode implements TreeNode {
     return (shared.keeping = Promise.resolve(transaction.noteNewLock(call.label, key)));
   }
 
-  /** Called when the transaction has begun to keep a hold for a call inside it. Later calls under this node must borrow that same hold. */
+  /**
+   * Called when the transaction has begun to keep a lock until its end. Makes later calls in the transaction reuse that lock, so that they
+   * don't wait for their own transaction.
+   */
   shareKeptHold(hold: Hold): void {
     const shared = this.sharedKey(hold.granted.strategy, hold.granted.key);
     if (!this.isCertain && shared.keeping === undefined) return;
@@ -132,8 +148,8 @@ export function isKeptByManual(strategy: LockStrategy, key: string): boolean {
 }
 
 /**
- * Called when the running code begins a manual transaction. Adds the transaction's node to the async context of the rest of that code, and
- * of everything that the code starts.
+ * Called when the running code begins a transaction without a callback, as with `queryRunner.startTransaction()`. Records the transaction
+ * in the async context of the rest of that code, and of everything that the code starts.
  */
 export function enterManualTransaction(
   transaction: TransactionScope,
@@ -143,15 +159,16 @@ export function enterManualTransaction(
   const outer = activeFrame();
   const manualNode = new ManualTransactionNode(transaction, source, isCertain);
   queueMicrotask(() => (manualNode.isFresh = false));
-  // A synchronous loop that begins thousands of transactions would nest each node in the one before. So a new node replaces its sibling.
+  // If the same synchronous code has just begun another transaction on this data source, the new one replaces it in the async context.
+  // Otherwise a loop that begins thousands of transactions would nest each in the one before.
   const isSibling =
     outer !== undefined && isManualNode(outer.node) && outer.node.isFresh && outer.node.source === source;
   enterFrame({ outer: isSibling ? outer.outer : outer, node: manualNode });
 }
 
 /**
- * The manual transactions that code at a frame belongs to: for each data source, the innermost open one. Transactions that are begun side
- * by side, as in `Promise.all`, inherit each other's nodes, but must not share keys.
+ * The transactions of `startTransaction()` that the code in an async context belongs to: for each data source, only the innermost open one.
+ * Transactions that are begun side by side, as in `Promise.all`, show up in each other's async contexts, but must not share keys.
  */
 export function manualNodesAround(frame: Frame | undefined): readonly ManualTransactionNode[] {
   const manualNodes: ManualTransactionNode[] = [];

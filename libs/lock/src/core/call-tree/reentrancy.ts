@@ -35,9 +35,9 @@ import { isBlockedByMinimumHold, startMinimumHold } from './hold-at-least-tracke
 import { isScopeFrame, type ScopeFrame, type TransactionScope } from './transaction-scope.js';
 import { busyInTransaction, TurnQueue, type TurnTaker, type TurnOptions } from './turn-queue.js';
 
-/** A locked call from which nested calls can borrow keys. */
+/** A locked call whose locks nested calls can reuse, without a request to the store. */
 export interface Lender extends CallNode {
-  /** The call's hold on a key. Undefined if the call doesn't have the key, or can no longer lend it. */
+  /** The call's lock on a key, for a nested call to reuse. Undefined if the call doesn't have the key, or is releasing it. */
   lendable(strategy: LockStrategy, key: string): Hold | undefined;
 }
 
@@ -50,7 +50,7 @@ export interface NestedKeyRequest {
   readonly turn: TurnOptions;
   /** Whether the call has `whenLost: 'ignore'`. */
   readonly ignoresLoss: boolean;
-  /** The frame of the code that made the call. */
+  /** The async context of the code that made the call, which shows the locked calls and transactions around it. */
   readonly frame: Frame | undefined;
   /** Set once a transaction around the call has taken over the request, in order to keep the key. */
   readonly requestedBy?: TransactionScope;
@@ -59,7 +59,10 @@ export interface NestedKeyRequest {
   acquireFromStore(): Promise<GrantedLock>;
 }
 
-/** The hold of the innermost locked call around a frame that can lend the key. Undefined if no caller holds the key. */
+/**
+ * Finds the lock on a key among the locked calls in an async context, the innermost first, so that a nested call can reuse it. Undefined if
+ * no caller holds the key.
+ */
 export function lenderOf(
   innermost: Frame | undefined,
   strategy: LockStrategy,
@@ -81,8 +84,8 @@ function isLender(node: TreeNode): node is Lender {
 }
 
 /**
- * Borrows a key from the nearest caller that holds it, or else acquires the key from the store. The returned hold may still have to wait
- * for its turn.
+ * Gets a key for a nested call: reuses the lock of the nearest caller that holds the key, or else acquires the key from the store. The call
+ * may still have to wait for parallel calls that reuse the same lock (`Hold.takeTurn`).
  *
  * If the call is inside an open transaction, the transaction keeps the key until it ends, because the next holder must read what was
  * written. A new lock with `limit` or `shared` is kept only by a transaction that a locked call began.
@@ -107,14 +110,17 @@ export async function acquireNested(
   return new Hold(await request.acquireFromStore(), owner);
 }
 
-/** Lends a hold to a nested call. The call's `holdAtLeast` applies if a transaction keeps the key, but not if a caller holds the key. */
+/**
+ * Lets a nested call reuse a lock that is held already. The call's `holdAtLeast` applies if a transaction keeps the lock, but not if an
+ * outer locked call holds it.
+ */
 function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }: NestedKeyRequest): Hold {
   if (turn.isHeldByCaller) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
   const { granted } = lender;
   if (isBlockedByMinimumHold(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
   const loan = lender.lendTo(owner, limit, turn);
-  // The minimum hold starts at once, because a parallel call may come next. If this call can't get another of its keys, it never runs, and
-  // `onUnused` cancels the minimum hold.
+  // The time of `holdAtLeast` starts at once, before the method runs, because a parallel call may come next. If this call can't get another
+  // of its keys, it never runs, and `onUnused` cancels that time.
   if (holdAtLeast > 0 && limit !== Infinity) loan.onUnused = startMinimumHold(granted, holdAtLeast);
   return loan;
 }
@@ -124,13 +130,16 @@ function shouldKeep(transaction: TransactionScope, request: NestedKeyRequest): b
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(request.strategy)?.get(request.turn.key)?.hold !== undefined)
     return true;
-  // A caller holds the key, and this call is an `acquire()` or has a `limit`. It takes no exclusive turn, so there is no turn to keep.
+  // The transaction needn't keep a key that an outer locked call holds, if this call is an `acquire()` or has a `limit`. Such a call
+  // doesn't exclude the other nested calls for the key, so keeping it would protect nothing.
   if (request.turn.isHeldByCaller && (request.call.isReleasedByCaller || request.limit !== undefined))
     return false;
   return request.limit === undefined || transaction.begunBy === 'lock';
 }
 
-/** Gets a key for a call inside a transaction. The transaction acquires the key once, and lends it to each call that requests it. */
+/**
+ * Gets a key for a call inside a transaction. The transaction acquires the key once, and each call that requests the key reuses that lock.
+ */
 async function acquireThroughTransaction(
   frame: ScopeFrame,
   request: NestedKeyRequest,
@@ -158,7 +167,10 @@ async function acquireThroughTransaction(
   }
 }
 
-/** Acquires a key that the transaction doesn't have yet, makes the transaction keep it, and lends it to `owner`. */
+/**
+ * Acquires a key that the transaction doesn't have yet, and makes the transaction keep it until its end. The call `owner` then uses that
+ * lock.
+ */
 async function acquireAndKeep(
   frame: ScopeFrame,
   kept: KeptLock,
@@ -172,8 +184,8 @@ async function acquireAndKeep(
     if (inDatabase === undefined) await hold.takeTurn();
     const hadOtherHolder =
       !request.turn.isHeldByCaller || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
-    // `noteNewLock` guards against rows that another holder has changed. A test double has no holder on another connection, and the test
-    // may run all its calls in one transaction.
+    // `noteNewLock` checks whether the transaction may have read rows that another holder has changed since. That is skipped if a test has
+    // replaced the strategy: there is no holder on another connection then, and the test may run all its calls in one transaction.
     if (transaction.isOpen && hadOtherHolder && !kept.wasAcquired && request.strategy.isOfTest !== true)
       await transaction.noteNewLock(request.turn.label, request.turn.key);
     kept.wasAcquired = true;
@@ -181,7 +193,8 @@ async function acquireAndKeep(
     await hold.leave();
     throw error;
   }
-  // If the lock lives in the transaction, as with `typeormLock()`, the database keeps it until the end, so no hold must be kept here.
+  // If the lock lives in the transaction, as with `typeormLock()`, the database keeps it until the end, so the library needn't. The
+  // transaction's calls for this key only have to run one at a time.
   if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, request.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
@@ -191,14 +204,15 @@ async function acquireAndKeep(
   const manualNode =
     manualNodeOf(transaction) ??
     manualNodesAround(request.frame).find((each) => each.transaction === transaction);
-  // A key that was borrowed from a caller is not offered to other calls under the manual transaction, because that caller still uses it.
+  // In a transaction of `startTransaction()`, later calls reuse this lock. That doesn't apply if an outer locked call holds the key,
+  // because that call still uses it.
   if (!request.turn.isHeldByCaller) manualNode?.shareKeptHold(hold);
   return lend(hold, owner, request);
 }
 
 /**
- * Whether a call under a manual transaction must use the hold that all calls there share, because the transaction keeps the key or may keep
- * it later. Never for a lock that is itself a transaction, because such a lock has its own connection.
+ * Whether a call inside a transaction of `startTransaction()` must share one lock with the other calls there, because the transaction keeps
+ * the key or may keep it later. Never for a lock that is itself a transaction, because such a lock has its own connection.
  */
 function shouldShare(
   manualNode: ManualTransactionNode,
@@ -218,8 +232,8 @@ function shouldShare(
 }
 
 /**
- * Lends the hold that the calls under a manual transaction share. If there is no such hold yet, `take` acquires the key, while other calls
- * for the same key wait.
+ * Gives a call the lock that all calls inside a transaction of `startTransaction()` share for this key. If there is no such lock yet,
+ * `take` acquires it, while other calls for the same key wait.
  */
 async function acquireThroughManualNode(
   manualNode: ManualTransactionNode,
@@ -241,7 +255,10 @@ async function acquireThroughManualNode(
   }
 }
 
-/** Acquires a key from outside a manual transaction, stores the hold for all calls under that transaction, and lends it to `owner`. */
+/**
+ * Acquires a key for the first call that wants it inside a transaction of `startTransaction()`, and stores the lock in `shared`, so that
+ * the transaction's other calls can reuse it.
+ */
 async function acquireForManualNode(
   shared: SharedKey,
   outer: Frame | undefined,
@@ -260,8 +277,9 @@ async function acquireForManualNode(
 }
 
 /**
- * Gets a key for a transaction from the frames around that transaction, or from the store. A manual transaction shares the key with the
- * calls under its node, even if the requesting call is not under that node, such as a call that was passed the query runner.
+ * Gets a key for a transaction from the calls and transactions around it, or from the store. A transaction of `startTransaction()` shares
+ * the lock with all its calls, even if the requesting call is outside the transaction's async context, and was only passed the query
+ * runner.
  */
 function acquireFromOuterFrames(
   { transaction, outer }: ScopeFrame,
@@ -275,13 +293,18 @@ function acquireFromOuterFrames(
 
 /** The state of one key that calls inside one transaction have requested. */
 interface KeptLock {
-  /** Only one call at a time requests the key from the store. The other calls wait here, and then borrow the transaction's hold. */
+  /** Lets only one call at a time request the key from the store. The other calls wait here, and then reuse the transaction's lock. */
   readonly requestQueue: TurnQueue;
   /** Lets the transaction's calls for this key run one at a time. */
   readonly turns: TurnQueue;
-  /** Undefined until the key is granted. Stays undefined if the database itself keeps the lock, as with `typeormLock()`. */
+  /**
+   * The transaction's lock on the key. Undefined until the key is granted. Stays undefined if the database itself keeps the lock, as with
+   * `typeormLock()`.
+   */
   hold: Hold | undefined;
-  /** Whether a call in this transaction has already got the key. Later calls skip `noteNewLock`. */
+  /**
+   * Whether a call in this transaction has already got the key. Later calls then skip the check for an outdated snapshot (`noteNewLock`).
+   */
   wasAcquired: boolean;
 }
 

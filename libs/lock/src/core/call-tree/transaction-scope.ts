@@ -26,8 +26,8 @@ export interface TransactionScope extends PendingCommit {
   readonly hasEnded: boolean;
   end(isCommitted: boolean): Promise<void>;
   /**
-   * Whether one of the values, such as a call's arguments, is a handle of this transaction. Undefined if no handle is needed, because the
-   * library itself routes queries into the transaction.
+   * Whether one of the values, such as a call's arguments, is a `tx` or entity manager of this transaction. Undefined if none is needed,
+   * because the library itself sends the queries into the transaction.
    */
   isAmong(values: readonly unknown[]): boolean | undefined;
   /** Called when a call inside the transaction is about to request a lock. */
@@ -45,7 +45,7 @@ export interface TransactionScope extends PendingCommit {
    */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /**
-   * Takes over a hold, and releases it when the transaction ends (see {@link onEnd}). With `failsWithIt`, losing the lock makes the
+   * Takes over a call's lock, and releases it when the transaction ends (see {@link onEnd}). With `failsWithIt`, losing the lock makes the
    * transaction {@link fail}.
    */
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
@@ -70,12 +70,12 @@ export interface TransactionScope extends PendingCommit {
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
 /**
- * The frame of code that runs inside a transaction. Each savepoint of a nested call or a nested `transaction()` has its own frame. A manual
- * transaction or savepoint has no callback, and so no frame around the application's code.
+ * The entry of the async context which shows that the running code is inside a transaction. Each savepoint of a nested call or a nested
+ * `transaction()` adds its own entry. A transaction or savepoint without a callback, as from `startTransaction()`, has no such entry.
  */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
-  /** True for the outermost frame of the transaction: the code around this frame is outside the transaction. */
+  /** True for the transaction's outermost entry in the async context: the code further out is outside the transaction. */
   readonly isEntry: boolean;
 }
 
@@ -83,7 +83,7 @@ export function isScopeFrame(frame: Frame): frame is ScopeFrame {
   return frame.node.kind === 'transaction';
 }
 
-/** The frame of the innermost transaction around `innermost`. Transactions that are over are skipped. */
+/** Finds the innermost transaction in an async context. Transactions that are committed, or have ended without a lock, are skipped. */
 export function scopeAround(innermost = currentFrame()): ScopeFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (isScopeFrame(frame) && !frame.node.isOver) return frame;

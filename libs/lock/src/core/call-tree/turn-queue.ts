@@ -8,7 +8,7 @@ import { LockBusyError, LockConfigurationError } from '../../contracts/lock-erro
 import { currentFrame, nodesOf, type TreeNode, type Wait } from './frames.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait, standstillOf } from './wait-graph.js';
 
-/** How a call waits for its turn. */
+/** How a nested call waits for parallel calls that reuse the same outer lock, since only one of them may run at a time. */
 export interface TurnOptions {
   readonly key: string;
   readonly strategy: string;
@@ -23,19 +23,22 @@ export interface TurnOptions {
 }
 
 export interface TurnTaker {
-  /** How many calls may have the turn at the same time, this call included. Undefined if the call needs the turn alone. */
+  /** How many nested calls may use the key at the same time, this call included. Undefined if the call must run alone. */
   readonly turnLimit: number | undefined;
-  /** The calls and transactions that must end before this turn ends. */
+  /** The calls and transactions that must end before the next waiting call gets the key. */
   users(): readonly TreeNode[];
 }
 
-/** A queue in memory for the nested calls that borrow one key. They get their turns in order, without a request to the store. */
+/**
+ * A queue in memory that makes the nested calls which reuse one outer lock run one after another, without a request to the store. The call
+ * that may run has the **turn**.
+ */
 export class TurnQueue {
-  /** The number of calls that have the turn, wait for it, or are about to wait for it. */
+  /** The number of nested calls that use the key, wait for it in this queue, or are about to wait for it. */
   wanted = 0;
   private readonly mutex = new FifoMutex();
   private readonly takers = new Set<TurnTaker>();
-  /** When the last turn ended, by `performance.now()`. */
+  /** When a nested call last finished with the key and left this queue, by `performance.now()`. */
   passedAt = 0;
 
   tryEnter(taker: TurnTaker): boolean {
@@ -45,10 +48,10 @@ export class TurnQueue {
   }
 
   /**
-   * Waits until it is the taker's turn.
+   * Waits until the nested calls that came earlier are done with the key, so that this call may run.
    *
-   * @param losses - returns the signals that abort when the lock is lost. Called only if the taker has to wait.
-   * @throws {LockConfigurationError} the turn will never come.
+   * @param losses - returns the signals that abort when the lock is lost. Called only if the call has to wait.
+   * @throws {LockConfigurationError} the wait would never end, as in a deadlock.
    */
   async enter(taker: TurnTaker, options: TurnOptions, losses: () => readonly AbortSignal[]): Promise<void> {
     if (!this.tryEnter(taker)) await this.wait(taker, options, losses());
@@ -68,8 +71,8 @@ export class TurnQueue {
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
     const forget = noteWait(currentFrame(), wait);
     const check = (): void => {
-      // The call that has the turn makes progress whenever it starts a query or a locked method. If it makes none, it may be awaiting the
-      // very call that waits here.
+      // Measures for how long the call that is using the key has started no query and no locked method. If that lasts, the call may be
+      // awaiting the very call that waits here, so this wait fails.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
       if (standstill > Math.max(MAX_STANDSTILL_MS, options.waitTime))
         stuck.abort(standstillError(options, standstill));
@@ -89,7 +92,8 @@ export class TurnQueue {
 }
 
 /**
- * A cycle of waits counts as a deadlock only after this time without progress, because a cycle through an un-awaited call ends by itself.
+ * If nested calls seem to wait for each other in a cycle, that counts as a deadlock only after this time without progress. One of the calls
+ * may be un-awaited, and then the cycle ends by itself.
  */
 const MIN_CYCLE_MS = 1_000;
 

@@ -1,10 +1,16 @@
 /** Tracks which nested calls wait for each other, in order to detect deadlocks and stalls inside one call tree. */
 import { nodesOf, type Frame, type TreeNode, type Wait } from './frames.js';
 
-/** A wait for another call in the same call tree fails if that other call makes no progress for this long. */
+/**
+ * If a nested call waits for a parallel call or savepoint under the same caller, it fails once that other work has made no progress for
+ * this long.
+ */
 export const MAX_STANDSTILL_MS = 30_000;
 
-/** Registers a wait at all calls and transactions around a frame. The returned function removes the wait again. */
+/**
+ * Records that the code in an async context is waiting, at all locked calls and transactions around that code, so that deadlocks can be
+ * detected. The returned function removes the record.
+ */
 export function noteWait(frame: Frame | undefined, wait: Wait): () => void {
   const nodes = nodesOf(frame);
   for (const node of nodes) (node.waits ??= new Set()).add(wait);
@@ -12,8 +18,8 @@ export function noteWait(frame: Frame | undefined, wait: Wait): () => void {
 }
 
 /**
- * Whether a wait is in a deadlock: its blockers are, directly or indirectly, waiting for the waiting code. Assumes that each call or
- * transaction awaits all code inside it.
+ * Whether a waiting call is in a deadlock: the calls that it waits for are, directly or indirectly, waiting for it. Assumes that each call
+ * or transaction awaits all code inside it.
  */
 export function isInCycle(wait: Wait): boolean {
   const reached = new Set(wait.blockers());
@@ -27,7 +33,8 @@ export function isInCycle(wait: Wait): boolean {
 }
 
 /**
- * Records that the code inside these nodes has made progress, and returns the current time.
+ * Records that the code inside these calls and transactions has made progress, so that calls which wait for them don't give up. Returns the
+ * current time.
  *
  * @param steps - 1 when a step such as a query begins, and -1 when it ends
  */
@@ -40,7 +47,9 @@ export function noteProgress(nodes: readonly TreeNode[], steps = 0): number {
   return now;
 }
 
-/** Milliseconds for which none of a wait's blockers has made progress. Time before `since` doesn't count. */
+/**
+ * Milliseconds for which none of the calls and transactions that block a waiting call has made progress. Time before `since` doesn't count.
+ */
 export function standstillOf(wait: Wait, since: number): number {
   const now = performance.now();
   const times = wait

@@ -19,7 +19,10 @@ export interface CallKey {
 /** A call acquires its keys one after another, so a call with many more keys would outlast any `waitTime`. */
 const MAX_KEYS_PER_CALL = 10_000;
 
-/** Each call inspects all calls around it, so the time of a recursion grows with the square of its depth. */
+/**
+ * The deepest nesting of locked calls. Each call inspects all calls around it, so the time of a recursion grows with the square of its
+ * depth.
+ */
 const MAX_NESTED_CALLS = 5_000;
 
 /**
@@ -41,7 +44,10 @@ export function typedKeys({ keys, label }: CallSpec): readonly string[] {
   );
 }
 
-/** Each nested transactional call is a savepoint, and time and memory grow with the square of the number of nested savepoints. */
+/**
+ * The deepest nesting of transactional calls. Each is a savepoint, and time and memory grow with the square of the number of nested
+ * savepoints.
+ */
 const MAX_NESTED_TRANSACTIONAL = 1_000;
 
 function checkNesting(label: string): void {

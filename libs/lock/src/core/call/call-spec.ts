@@ -15,7 +15,7 @@ export interface CallSpec {
   readonly template?: string;
   /** The options of the call, already checked. */
   readonly options: LockOptions;
-  /** The arguments of a locked method. One of them may be the handle of a transaction. */
+  /** The arguments of a locked method. One of them may be the `tx` or entity manager of a transaction, which the call then joins. */
   readonly args?: readonly unknown[];
   /** Cancels the wait for the locks when it aborts. */
   readonly signal?: AbortSignal;
@@ -31,7 +31,10 @@ export interface CallSpec {
   readonly isJob?: boolean | undefined;
   /** Whether this is a job's call whose keys count as the same at every run: see `FixedKeys`. */
   readonly hasFixedJobKeys?: boolean;
-  /** Present when a scheduled job runs a tick that it has claimed. Resolves to whether the call retries after this error. */
+  /**
+   * Present when a scheduled job runs a scheduled time that this server has taken, so that no other server will. Resolves to whether the
+   * call retries after this error.
+   */
   readonly retriesAfter?: ((refusal: unknown) => Promise<boolean>) | undefined;
 }
 

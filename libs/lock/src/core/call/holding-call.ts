@@ -5,16 +5,25 @@ import type { Hold } from '../call-tree/hold.js';
 
 /** A locked call with its locks, as transactions and data layers see it. */
 export interface HoldingCall extends CallNode {
-  /** The call's holds, in the order in which they were acquired. Empty if the work runs without a lock (`whenUnavailable: 'run'`). */
+  /**
+   * The call's locks, one per key, in the order in which they were acquired. Empty if the work runs without a lock (`whenUnavailable:
+   * 'run'`).
+   */
   readonly holds: readonly Hold[];
   readonly options: ResolvedLockOptions;
   /** The arguments of the locked method. Cleared when the call is done. */
   readonly args?: readonly unknown[] | undefined;
   /** When the call had acquired all its keys, by `performance.now()`. */
   readonly heldSince: number;
-  /** An error that the call throws when its work ends, even if the work has caught the error. Guards set it, for example. */
+  /**
+   * An error that the call throws when its work ends, even if the work has caught the error. It is set, for example, when the library
+   * rejects one of the call's writes.
+   */
   deferredError?: Error | undefined;
-  /** The errors that a resource's option `notFound` has created for missing rows inside this call. They always cause a rollback. */
+  /**
+   * The application's own errors for missing rows, which the option `notFound` of `typeormLock()` has created inside this call. They always
+   * cause a rollback, even if `noRollbackFor` lists them.
+   */
   notFoundErrors?: Set<unknown> | undefined;
   /** The error that the call's work threw, if any. */
   readonly failure?: { readonly error: unknown } | undefined;

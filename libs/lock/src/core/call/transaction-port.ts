@@ -30,16 +30,16 @@ export interface Coordinator {
    */
   isActive(dataSource?: string): boolean;
   /**
-   * Whether a call belongs to a transaction that has no frame around the call, but is passed as an argument or kept in an ORM's own async
-   * context.
+   * Whether a call belongs to a transaction that the library's async context doesn't show, because the transaction is passed as an argument
+   * or kept in an ORM's own async context.
    */
   isGivenTransaction(call: CallSpec): boolean;
   /**
-   * Runs `start` inside the transaction whose handle the call has as an argument. Without such an argument, `start` runs in the current
-   * context. Never begins a transaction.
+   * Runs `start` inside the transaction whose `tx` or entity manager the call has as an argument. Without such an argument, `start` runs in
+   * the current context. Never begins a transaction.
    *
-   * @param isTransactional - called if the handle is only a property of an argument, as in `addItem({ manager }, id)`. Only a transactional
-   *   call joins the transaction then.
+   * @param isTransactional - called if the manager is only a property of an argument, as in `addItem({ manager }, id)`. Only a
+   *   transactional call joins the transaction then.
    */
   place<T>(
     call: CallSpec,
@@ -47,7 +47,7 @@ export interface Coordinator {
     isTransactional: (call: CallSpec) => boolean,
     defaults?: LockDefaults,
   ): Promise<T>;
-  /** The open transaction whose handle is one of the values. */
+  /** The open transaction whose `tx` or entity manager is one of the values. */
   findTransactionByHandle(values: readonly unknown[]): object | undefined;
   /**
    * Takes a position in the queue for a pooled connection. Called before a call waits for its locks, so that the time spent waiting for the
@@ -59,7 +59,10 @@ export interface Coordinator {
 
 /** What the data layer of a transaction does for the method that runs in it. */
 export interface MethodHooks {
-  /** Called just before the locked method runs, once the call has written its fences and got its turns. */
+  /**
+   * Called just before the locked method runs, once the call has written its fencing tokens, and no longer waits for parallel nested calls
+   * with the same key.
+   */
   beforeMethod?(): Promise<void> | undefined;
 }
 
@@ -75,15 +78,15 @@ export interface CallTransactions {
   /** The hooks of the transaction that one of the call's locks has begun or joined, as with `typeormLock()`. */
   readonly hooks: MethodHooks | undefined;
   /**
-   * Called when a nested call has got its turns. If the call fails later, only the writes from this point on are undone, and not those that
-   * other calls made while this call waited.
+   * Called when a nested call has finished waiting for parallel calls with the same key. If the call fails later, only the writes from this
+   * point on are undone, and not those that the other calls made while this call waited.
    */
   noteTurns(): Promise<void> | undefined;
   /** For locks that are transactions: waits for the un-awaited work in the first of those transactions. */
   settle(): Promise<void> | undefined;
   /** Called when the locked method has thrown. Waits for the un-awaited queries that would be rejected after the rollback. */
   beforeRollback(): Promise<unknown> | undefined;
-  /** For locks that are transactions: commits the transaction of each hold, in the given order. */
+  /** For locks that are transactions, as with `typeormLock()`: commits the transaction of each given lock, in the given order. */
   commit(holds: readonly Hold[]): Promise<void>;
   /**
    * Called after the transactions of the call's locks have ended. If the transaction of a custom strategy was not committed, this releases

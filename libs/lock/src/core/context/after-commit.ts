@@ -54,7 +54,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
       deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isManualNode(node)) {
-      // A locked call under a manual transaction decides by its own outcome, unless the call has sent a query through that transaction.
+      // A transaction of `startTransaction()` is open in this async context. If `afterCommit()` was called inside a locked call, that
+      // transaction counts only once it has a lock, as after the call has sent a query through it. Otherwise the call's own outcome
+      // decides.
       const isOwn = pending.length === 0 || node.transaction.hasLocks;
       if (
         deciding === undefined &&
@@ -63,8 +65,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
         !node.transaction.isOfTest
       ) {
         const outcome = node.transaction.outcomeOf(node, holder);
-        // An uncertain node may belong to another branch of a `Promise.all`. Its rollback must not drop this callback, so it only delays
-        // it.
+        // If the library isn't certain that this code belongs to the transaction, the transaction's end only delays the callback. The
+        // transaction may come from another branch of a `Promise.all`, so its rollback must not drop the callback.
         if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
         else delays.push(outcome);
       }
@@ -90,8 +92,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
   try {
     if (pending.length > 0) {
-      // After a rollback, the follow-up ends at once. The outer calls may run for a long time, and the shutdown should not wait for a
-      // callback that will never run.
+      // After a rollback, the callback stops being tracked at once. The outer calls may run for a long time, and the shutdown should not
+      // wait for a callback that will never run.
       void outcomesOf(decisive).then(
         (early) => {
           if (early.includes('undone')) followUp.end();
@@ -115,8 +117,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
 interface PendingOutcome {
   readonly outcome: Promise<Outcome>;
   /**
-   * Turns true before the code that awaits the call or transaction continues. `outcome` may resolve later, after a release in the
-   * background.
+   * Whether the call or transaction has ended. This turns true before the code that awaits the call or transaction continues, while
+   * `outcome` may resolve later, after a release in the background.
    */
   readonly hasEnded: () => boolean;
   /** The locked call. Absent if this entry stands for a transaction. */

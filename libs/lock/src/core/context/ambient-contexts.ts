@@ -13,28 +13,34 @@ export interface PlacedCall {
   mayBeUnseen: boolean;
 }
 
-/** Runs work inside the frame of a transaction. */
+/** A function that runs work inside one transaction, by adding that transaction to the library's async context. */
 export type Placement = <T>(work: () => T) => T;
 
 /** Another library's async context, in which it keeps its transaction. */
 export interface AmbientContext {
-  /** Runs work outside the other library's context. `from` is the frame in which `outsideLocks()` was called. */
+  /**
+   * Runs work outside the other library's async context. `from` shows the locked calls and transactions in which `outsideLocks()` was
+   * called.
+   */
   leave<T>(work: () => T, from?: Frame): T;
   /**
-   * Finds this library's transaction around the running code or among a locked method's arguments, and returns a function that enters it.
-   * Returns undefined if there is no transaction, or if the code is inside its frame already. Only a library whose transactions have no
-   * frame around their code implements this method.
+   * Finds a transaction of the other library around the running code or among a locked method's arguments, and returns a function that runs
+   * work in it. Returns undefined if there is no transaction, or if the lock library's own async context shows it already. The method is
+   * needed only for a library whose transactions don't show there by themselves.
    */
   place?(args: readonly unknown[], call?: PlacedCall): Placement | undefined;
 }
 
 /**
- * All registered contexts of the process. They are kept apart from the frames, because another library's context may still return a
- * transaction that has ended.
+ * The async contexts of other libraries, such as nestjs-cls and MikroORM, that `outsideLocks()` must leave. They are listed apart from the
+ * lock library's own context, because they may still return a transaction that has ended.
  */
 export const ambientContexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
-/** The contexts that implement `place`. They have their own set, because every locked call iterates over them. */
+/**
+ * The async contexts of other libraries in which a locked call must look for a transaction (`place`). They have their own set, because
+ * every locked call iterates over them.
+ */
 const contextsWithPlace = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /**

@@ -35,7 +35,7 @@ export function assertLocked(key?: string): void {
     key === undefined
       ? nodes.slice(0, 1).filter(isHoldingCall)
       : nodes.filter(isHoldingCall).filter((call) => hasKey(keysOf(call), key, call.options));
-  // A nested call may have ended, while its caller holds the same key.
+  // Skips the calls that have ended, because a nested call may be done while its caller still holds the same key.
   const call = calls.find(({ isHolding, isLost }) => isHolding || isLost);
   if (call !== undefined) return call.assertHeld();
   if (!isSimulated(key)) throw notLocked(key, calls.length > 0 || (key === undefined && nodes.length > 0));

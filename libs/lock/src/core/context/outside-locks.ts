@@ -26,7 +26,10 @@ export function outsideLocks<T>(work: () => T): T {
   return leftAt.run(performance.now(), () => leave(work));
 }
 
-/** When `outsideLocks()` was called. This is not stored in a frame, because code without any frame takes faster paths. */
+/**
+ * When `outsideLocks()` was called. The time has an async context of its own, so that the library's main context stays empty, which lets
+ * queries and calls take faster paths.
+ */
 const leftAt = processGlobal('left-at', () => new AsyncLocalStorage<number>());
 
 /** When the innermost {@link outsideLocks} around the running code was called, by `performance.now()`. */

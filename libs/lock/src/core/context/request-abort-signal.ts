@@ -6,7 +6,10 @@ import type { CallSpec } from '../call/call-spec.js';
 /** Returns the signal of an HTTP request, or undefined once the request has ended. */
 type WaitSignal = () => AbortSignal | undefined;
 
-/** An HTTP request in the call tree. When the request's signal aborts, the calls inside the request stop waiting for their locks. */
+/**
+ * Represents an HTTP request in the library's async context. When the request's signal aborts, the calls inside the request stop waiting
+ * for their locks.
+ */
 class RequestNode implements TreeNode {
   readonly kind = 'request';
 

@@ -61,8 +61,8 @@ export async function runUnlockedCall<T>(
 }
 
 /**
- * Runs work once the unlocked test calls around the running code have succeeded. As with real locks, the work of a transactional call runs
- * even if a call around that one fails later.
+ * For tests with `withoutLocks`: runs an `afterCommit()` callback once the locked methods around the running code have succeeded. As with
+ * real locks, the callback of a transactional call runs even if a call around that one fails later.
  */
 export function afterUnlockedCalls(work: () => void): void {
   const calls = simulatedLocks().flatMap(({ call }) => call ?? []);

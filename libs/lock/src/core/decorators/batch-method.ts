@@ -81,8 +81,8 @@ function mayTakeList({ target, propertyKey, method }: Declared): boolean {
   const declared = parametersInClass(target, propertyKey);
   if (declared !== undefined) return declared.length > 0 && declared.at(-1)?.type !== 'RestElement';
   const last = parameterNames(target, propertyKey, method)?.at(-1);
-  // The source may be that of another decorator's wrapper, `(...args)`. So a lone rest parameter passes. The types checked above are those
-  // of the real method.
+  // A method that takes only `(...args)` is accepted, because the parsed source may be that of another decorator's wrapper. The parameter
+  // types checked above are those of the real method.
   return last?.rest !== true || last.index === 0;
 }
 

@@ -1,4 +1,7 @@
-/** `@ExclusiveJob` locks a scheduled method, and stores the metadata by which `nest/schedules` runs each tick on one server. */
+/**
+ * `@ExclusiveJob` locks a scheduled method. It also stores the metadata by which `nest/schedules` runs each scheduled time of the method on
+ * only one server.
+ */
 import type { OptionNames } from '../../contracts/options/unknown-option-check.js';
 import { checkDuration, COMMON_OPTIONS } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -92,7 +95,10 @@ export interface DeclaredJob {
   /** The lock that this decorator has added. The method may have other lock decorators, too. */
   readonly lock: LockedMethod;
   readonly key: MethodKey;
-  /** Whether the job claims its ticks, so that each runs on only one server. With `required`, a method without a schedule is a mistake. */
+  /**
+   * Whether the job takes an extra lock for each scheduled time, so that only one server runs it (`oncePerTick`). With `required`, a method
+   * without a schedule is a mistake.
+   */
   readonly ticks: 'required' | 'if scheduled' | 'never';
   /** The option `catchUp`, in milliseconds. */
   readonly catchUp: number | undefined;
@@ -126,7 +132,7 @@ function ticksOf(
   );
 }
 
-/** The largest `catchUp`, 24 days. The claim of a tick can't last much longer than that. */
+/** The largest `catchUp`, 24 days. The lock that marks a scheduled time as taken by one server can't last much longer than that. */
 const MAX_CATCH_UP_MS = 24 * 24 * 3_600_000;
 
 function catchUpWindowOf(

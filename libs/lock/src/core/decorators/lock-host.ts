@@ -100,7 +100,7 @@ export const UNLOCKED: Host = {
   },
 };
 
-/** The host for objects that got none injected. Only tests set it, through `withoutLocksByDefault()`. */
+/** The `LockHost` that runs locked methods on objects which got none injected. Only tests set it, through `withoutLocksByDefault()`. */
 const fallback = processGlobal<{ host?: Host }>('fallback-host', () => ({}));
 
 export function setFallbackHost(host: Host): void {
@@ -108,8 +108,8 @@ export function setFallbackHost(host: Host): void {
 }
 
 /**
- * Lets Nest inject the host into a property. An application without `LockModule` then fails to start, unless a test has set a fallback
- * host.
+ * Lets Nest inject the `LockHost`, which runs an object's locked methods, into a property. An application without `LockModule` then fails
+ * to start, unless a test has called `withoutLocksByDefault()`.
  */
 export function injectHost(prototype: object, property: symbol): void {
   Inject(LOCK_HOST)(prototype, property);
@@ -121,7 +121,10 @@ export function isUnlocked(instance: unknown): boolean {
   return ((instance as { readonly [HOST]?: Host } | undefined)?.[HOST] ?? fallback.host) === UNLOCKED;
 }
 
-/** Sets the host of an object that Nest did not make. */
+/**
+ * Sets the `LockHost` that runs an object's locked methods, as a non-enumerable property. This also works for an object that Nest did not
+ * make.
+ */
 export function setHost(instance: object, host: Host): void {
   Object.defineProperty(instance, HOST, { value: host, configurable: true, writable: true });
 }

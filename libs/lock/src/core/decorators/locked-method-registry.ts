@@ -28,13 +28,13 @@ export type LockedPlace = readonly [label: string, locks: readonly LockedMethod[
  */
 const LOCKED_METHODS = Symbol.for('nestjs-distributed-lock:locked-methods');
 
-/** Records a locked method of a class, and lets Nest inject the host into the objects of the class. */
+/** Records a locked method of a class. Also lets Nest inject the `LockHost`, which runs such methods, into the objects of the class. */
 export function addLockedMethod(prototype: object, method: LockedMethod): void {
   const owner = prototype.constructor;
   Reflect.defineMetadata(LOCKED_METHODS, [...lockedMethodsOf(owner), method], owner);
   injectHost(prototype, HOST);
-  // Nest injects the host by assigning this property. The setter makes it non-enumerable, which hides it from code that inspects, spreads
-  // or compares the object.
+  // Nest injects the `LockHost` by assigning this property. The setter makes it non-enumerable, which hides it from code that inspects,
+  // spreads or compares the object.
   Object.defineProperty(prototype, HOST, {
     configurable: true,
     set(this: object, host: Host) {

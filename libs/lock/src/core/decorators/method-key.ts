@@ -21,6 +21,8 @@ export interface MethodKey {
   /** The first segments of the keys, such as `stock` for `stock:<id>`. A first segment with a placeholder is left out. */
   readonly resources: readonly string[];
   /**
+   * Builds the keys for one call from the instance and the arguments.
+   *
    * @param normalizes - whether all spellings of a value must be one lock
    * @throws {LockKeyError} the arguments make no key.
    */
@@ -82,7 +84,8 @@ function keyOfFunction(key: LockKeyFunction, { label }: TemplateOwner): MethodKe
         throw new LockKeyError(
           `The key function of ${label} returned an empty list, so nothing would be locked.`,
         );
-      // An async key function makes `checkedKey` throw below. If its promise then rejected unhandled, the process would end.
+      // Silences the promise of an async key function. `checkedKey` throws for such a function below, and the process would end if the
+      // promise then rejected unhandled.
       for (const each of keys)
         if (typeof each === 'object' && types.isPromise(each)) each.catch(() => undefined);
       const gap = keys === result ? keys.findIndex((each) => !each) : -1;

@@ -107,7 +107,7 @@ function findInFunction(method: object): FunctionNode | undefined {
     : undefined;
 }
 
-/** Avoids `value.toString()`, because a class may have a static method of that name. */
+/** The source code of a class or function. This avoids `value.toString()`, because a class may have a static method of that name. */
 function sourceOf(value: object): string {
   return Function.prototype.toString.call(value);
 }

@@ -11,6 +11,9 @@ import { type LockedMethod } from './locked-method-registry.js';
 import { EVENT_WAIT_MS, limitsWait } from '../features/events/event-waits.js';
 
 /**
+ * Checks at startup the event handlers that have several `@DistributedLock` decorators. Only the top decorator gets an event handler's long
+ * wait, so a lower one could drop events.
+ *
  * @throws {LockConfigurationError} a handler's lower lock would time out sooner than the top one, although its options don't limit the
  *   wait.
  */

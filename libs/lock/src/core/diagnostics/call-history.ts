@@ -28,11 +28,15 @@ export const RECENT_MS = 60_000;
  */
 const MAX_TEMPLATES = 100;
 /**
- * The maximum number of rows for keys without a colon, such as UUIDs. Each such key is its own row, and millions would hide the templates.
+ * The statistics have one row per key template. A key without a colon, such as a UUID, has no template and gets a row of its own. This
+ * limits the number of such rows, because millions of them would hide the templates.
  */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
-/** The maximum number of older contended keys that are kept because their holders may be stuck. Each takes about 3 KB. */
+/**
+ * The most keys whose statistics are kept beyond the usual limit, because a call was recently rejected and the holder may be stuck. Each
+ * takes about 3 KB.
+ */
 const MAX_STILL_REFUSED = 1_000;
 /** A call that waits longer than this for its lock counts as contention. */
 const CONTENDED_WAIT_MS = 10;
@@ -46,7 +50,7 @@ export const LEADER_LABEL = 'LockService.lead';
 /** How the run of a job has ended. `interrupted` means that the run lost its lock. */
 export type RunEnding = Exclude<JobOutcome, 'running'>;
 
-/** A finished hold of a key, a failed wait for it, or a skipped run of a job. */
+/** One entry of the call history: a period in which a call held a key, a failed wait for a key, or a skipped run of a job. */
 export interface PastCall {
   readonly key: string;
   readonly label: string;
@@ -65,7 +69,7 @@ export interface PastCall {
   readonly held?: readonly string[];
 }
 
-/** What the history needs to know about one call's wait for and hold of one key. Times are by `performance.now()`. */
+/** What the statistics need to know about how one call waited for one key, and held it. Times are by `performance.now()`. */
 interface TimedCall {
   readonly keyRequest: KeyRequest;
   readonly template: TemplateHistory;
@@ -95,7 +99,7 @@ export class CallHistory {
   failures = 0;
   /**
    * The latest series of calls that got a `LockUnavailableError`, with no gap of a minute between two of them. The series ends when a call
-   * gets a lock, or when a cluster snapshot reaches the store.
+   * gets a lock, or when a listing of all processes' locks, as for the dashboard, reaches the store.
    */
   outage: { readonly from: number; to: number; calls: number } | undefined;
   /** Counts all calls that got a `LockUnavailableError`. */
@@ -137,7 +141,8 @@ export class CallHistory {
     else template.holds.add(now - takenAt);
     const outcome = template.isJob ? outcomeOf(call, isLost) : undefined;
     const { failure, poolWait } = call.work ?? {};
-    // A call may get its lock from one store, such as Redis, and then get no database connection for its transaction.
+    // Counts a `LockUnavailableError` even though the call had its lock. A call may get its lock from one store, such as Redis, and then
+    // get no database connection for its transaction.
     if (failure?.error instanceof LockUnavailableError) this.count(failure.error, now);
     const error = outcome && failure && errorText(summarizeError(failure.error));
     const run = { key, label, from: takenAt, to: now, closedUntil, outcome, error, poolWait };
@@ -155,8 +160,8 @@ export class CallHistory {
     const held = call.keyRequest.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
-    // Being rejected is no sign of trouble for a job, because another server may win each run. For other calls, the time of their own
-    // `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
+    // Records the rejection as a sign that the holder may be stuck, unless the call is a job: there, another server may simply win each
+    // run. The time of the call's own `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
     if (call.keyRequest.call.options.whenBusy !== 'skip')
       contended.extendRefusals(call.startedAt, call.keyRequest.request.holdAtLeast, now);
   }
@@ -177,7 +182,7 @@ export class CallHistory {
     this.counted.add(error);
   }
 
-  /** Records that a job was skipped without requesting its key, because another server has claimed the tick. */
+  /** Records that a scheduled job was skipped without requesting its key, because another server has taken this scheduled time. */
   skipped(event: LockEvent): void {
     const { key, label } = event;
     const now = performance.now();
@@ -214,7 +219,7 @@ export class Activity {
   // These are plain arrays, because creating a typed array takes microseconds, and new keys appear all the time.
   private readonly takenIn = new Array<number>(STEPS).fill(0);
   private readonly refusedIn = new Array<number>(STEPS).fill(0);
-  /** For each step, the total milliseconds that calls waited. */
+  /** For each ten-second interval, the total milliseconds that calls waited for their locks. */
   private readonly waitedIn = new Array<number>(STEPS).fill(0);
   private step = Math.floor(performance.now() / STEP);
 
@@ -235,8 +240,8 @@ export class Activity {
   }
 
   /**
-   * The values of all steps, the oldest first. A list is empty if all its values are 0. `waited` is the average number of calls that were
-   * waiting at the same time.
+   * The counts of all ten-second intervals, the oldest first. A list is empty if all its values are 0. `waited` is the average number of
+   * calls that were waiting at the same time.
    */
   steps(now: number): Readonly<Record<'taken' | 'waited' | 'turnedAway', readonly number[]>> {
     const first = (this.advanceTo(now) + 1) % STEPS;
@@ -259,7 +264,10 @@ export class Activity {
     }
   }
 
-  /** Returns the index of the current step. The steps that have passed since the last update had no calls, so they are reset to 0. */
+  /**
+   * Returns the array index of the current ten-second interval. The intervals that have passed since the last update had no calls, so they
+   * are reset to 0.
+   */
   private advanceTo(now: number): number {
     const step = Math.floor(now / STEP);
     for (let past = Math.max(this.step + 1, step - STEPS + 1); past <= step; past += 1) {
@@ -340,9 +348,10 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * Begins or extends the period of rejections.
+   * Records a rejected call. It begins or extends the period in which all calls of this process for the key were rejected, which may show a
+   * stuck holder.
    *
-   * @param excused - milliseconds at the beginning of a new period that don't count
+   * @param excused - milliseconds at the beginning of a new period that don't count, such as the call's `holdAtLeast`
    */
   extendRefusals(startedAt: number, excused: number, now: number): void {
     if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT_MS) this.refusals.to = now;
@@ -366,7 +375,7 @@ export class ContendedKey extends Activity {
  * in the last minute.
  */
 export class ContendedKeys {
-  /** Of the possibly stuck keys that were evicted for lack of space, the time of the latest rejection. */
+  /** When a call was last rejected for a key whose statistics had to be dropped for lack of space, although its holder may be stuck. */
   droppedRefusalAt = -Infinity;
   private latest = new Map<string, ContendedKey>();
   private earlier = new Map<string, ContendedKey>();
@@ -431,7 +440,10 @@ export class RingBuffer<T> {
  */
 const BUCKETS = 232;
 const MAX_UNITS = 2 ** 31 - 1;
-/** When the histogram has this many durations, each count is halved, so that recent durations weigh more. A count of 1 becomes 0. */
+/**
+ * When the histogram has this many durations, each count is halved, so that old durations matter less than recent ones. A count of 1
+ * becomes 0.
+ */
 const MAX_DURATIONS = 10_000;
 
 /** A histogram of wait or hold times, from which percentiles are computed. */

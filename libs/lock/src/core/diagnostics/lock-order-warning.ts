@@ -16,11 +16,14 @@ interface WantedLock {
 interface Order {
   /** The method that a warning names. For a pair of resources, the text includes the stack trace. */
   readonly label: string;
-  /** The exclusive outer locks that were held around every one of these calls. Opposite orders under a common outer lock can't deadlock. */
+  /**
+   * The exclusive outer locks that were held around every call which took the two locks in this order. Calls with opposite orders can't
+   * deadlock if they run under a common outer lock.
+   */
   readonly covers: readonly string[];
-  /** The locked call around the latest of these calls. */
+  /** The outer locked call around the latest call that took the two locks in this order. */
   readonly caller: WeakRef<CallNode> | undefined;
-  /** The transactions around the latest call. */
+  /** The transactions around the latest call that took the two locks in this order. */
   readonly transactions: readonly WeakRef<TransactionScope>[];
 }
 
@@ -35,9 +38,12 @@ interface Order {
  */
 export class LockOrderCheck {
   private readonly logger = new Logger('DistributedLock');
-  /** The orders seen so far, by pair of resources. */
+  /** The orders in which calls have taken locks so far, for each pair of key prefixes, such as `cart` before `stock`. */
   private readonly seen = new Map<string, Order>();
-  /** The orders seen recently, by pair of keys. There are two maps, so that old pairs can be dropped all at once. */
+  /**
+   * The orders in which calls have recently taken locks, for each pair of whole keys. There are two maps, so that old pairs can be dropped
+   * all at once.
+   */
   private latestKeys = new Map<string, Order>();
   private earlierKeys = new Map<string, Order>();
   /** For each transaction, the first and the latest locks that its calls have requested. The middle of a long list is dropped. */
@@ -64,8 +70,9 @@ export class LockOrderCheck {
       caller: caller && new WeakRef(caller),
       transactions: transactions.map((each) => new WeakRef(each)),
     };
-    // A loop in a transaction that locks `cart`, `stock`, `cart`, `stock` has both orders of the resources. Only the keys can tell whether
-    // that is unsafe, so kept locks are compared by resource only for the first key of a resource.
+    // The locks that the transaction keeps from earlier calls are compared by key prefix only when it takes its first key with this prefix.
+    // A loop in a transaction that locks `cart`, `stock`, `cart`, `stock` has both orders of the prefixes, and only the whole keys can tell
+    // whether that is unsafe.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
       this.noteResources(resourceOf(outer), resource, use, frame);
@@ -104,7 +111,10 @@ export class LockOrderCheck {
     );
   }
 
-  /** Compares the order of two keys. The warning names only their resources, because keys can contain personal data. */
+  /**
+   * Records that one key was locked inside another, and warns if the opposite order was seen. The warning names only the keys' first
+   * segments, because keys can contain personal data.
+   */
   private noteKeys(outer: string, inner: string, use: Order, frame: Frame | undefined): void {
     if (outer === inner) return;
     if (this.latestKeys.size >= MAX_KEY_PAIRS)
@@ -146,8 +156,8 @@ function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly 
 }
 
 /**
- * Merges a new call into what is known about an order. If the call lacks an outer lock that all earlier calls had, a warning should name
- * this call, so its label replaces the old one.
+ * Merges a new call into the record of calls that took two locks in the same order. If the call lacks an outer lock that all earlier calls
+ * had, a warning should name this call, so its label replaces the old one.
  */
 function withUse(order: Order | undefined, use: Order, describe: (label: string) => string): Order {
   const covers = order?.covers.filter((cover) => use.covers.includes(cover)) ?? use.covers;
@@ -174,13 +184,19 @@ function pairOf(outer: string, inner: string): string {
   return JSON.stringify([outer, inner]);
 }
 
-/** The maximum number of remembered pairs of resources. Each pair keeps a stack trace, and an application may have endless resources. */
+/**
+ * The most pairs of key prefixes, such as `cart` and `stock`, whose lock order is remembered. Each pair keeps a stack trace, and an
+ * application may have endless prefixes.
+ */
 const MAX_PAIRS = 1_000;
 
 /** The size of each of the two maps with the latest pairs of keys. */
 const MAX_KEY_PAIRS = 5_000;
 
-/** A new key is compared with at most this many keys of its callers, and as many of each transaction. So a long loop takes linear time. */
+/**
+ * To check the lock order, a new key is compared with at most this many keys of its callers, and as many of each transaction. So a long
+ * loop of locked calls takes linear time.
+ */
 const MAX_COMPARED = 16;
 
 /** The number of stack frames to capture. The application's code must be among them, although the library adds a dozen frames per lock. */

@@ -55,7 +55,8 @@ export class LockReporter implements HoldListener {
     this.calls.refused(running, error);
     if (error instanceof LockBusyError) {
       replaceAdvice(error, adviceOnBusy(error, running, this.calls.acquired));
-      // The error only knows the duration of one request. With several keys, the wait may have begun earlier: see `multi-key-waits.ts`.
+      // The `busy` event reports the whole wait, and the error knows only the duration of one request. A call with several keys may have
+      // begun to wait for this key earlier: see `multi-key-waits.ts`.
       const { pausedAt, startedAt } = running;
       events.emit('busy', { ...event, waited: pausedAt > 0 ? performance.now() - startedAt : error.waited });
     }

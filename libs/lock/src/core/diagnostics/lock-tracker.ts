@@ -19,9 +19,12 @@ import type { KeyRequest } from '../call/call-spec.js';
  * The state of one call's lock on one key, first while the call waits, and then while it holds the lock. Times are by `performance.now()`.
  */
 export class TrackedLock {
-  /** When the call began to wait. After a pause, this time moves forward by the length of the pause. */
+  /**
+   * When the call began to wait for this key. If the call has to wait for another of its keys in between, this time moves forward by that
+   * long.
+   */
   startedAt = performance.now();
-  /** When this wait was last paused, because the call had to wait for another key first. 0 if it never was. */
+  /** When the call last interrupted its wait for this key, because it had to wait for another of its keys first. 0 if it never did. */
   pausedAt = 0;
   /** When the call got the lock. 0 while the call is waiting. */
   takenAt = 0;
@@ -169,7 +172,10 @@ export class LockTracker {
     return call;
   }
 
-  /** Takes a waiter off the list until {@link resume} is called. The time in between doesn't count as waiting. */
+  /**
+   * Takes a call off the list of waiters for a key, while the call waits for another of its keys. The time until {@link resume} doesn't
+   * count as waiting for this key.
+   */
   pause(call: TrackedLock): void {
     this.waiting.delete(call);
     call.pausedAt = performance.now();
@@ -203,7 +209,7 @@ export class LockTracker {
     call.history.ended(call, isLost, isLost && call.isForced);
   }
 
-  /** Records that a job was skipped, because another server has claimed its tick. */
+  /** Records that a scheduled job was skipped, because another server has taken this scheduled time. */
   ranElsewhere(event: LockEvent): void {
     this.historyOf(event.strategy).skipped(event);
   }

@@ -23,7 +23,8 @@ export class MaskedLossWarning {
     loss: unknown,
     error: unknown,
   ): void {
-    // `LeaderElection` logs how each leadership ends.
+    // No warning is needed if the caller gets a `LockLostError` anyway, or for a leader, because `LeaderElection` logs how each leadership
+    // ends.
     if (error instanceof LockLostError || label === LEADER_LABEL) return;
     // Only the text of the library's own error is logged, because other errors may contain secrets.
     const { reason, key = keys[0] } =

@@ -144,8 +144,8 @@ export class SlowWaitWarning {
   }
 
   /**
-   * Completes the store's state of a lock with what this process knows. The store's state is not enough: Redis counts the calls that share
-   * a grant as one holder, and MariaDB doesn't say since when a lock is held.
+   * Completes the store's report of a lock's holders and waiters with what this process knows. The report is not enough: Redis counts
+   * several calls of a process as one holder if they share one granted lock, and MariaDB doesn't say since when a lock is held.
    */
   private contentionOf({ keyRequest, history }: TrackedLock, state: LockState | undefined): Contention {
     const { key } = keyRequest.request;

@@ -12,7 +12,10 @@ import { namesRowIn } from '../call/call-keys.js';
 import type { KeyRequest, CallSpec } from '../call/call-spec.js';
 import type { AcquiredLocks, TrackedLock } from './lock-tracker.js';
 
-/** The transactions around a frame, including manual ones. Each occupies a connection while a call at that frame waits for a lock. */
+/**
+ * The transactions that the code in an async context is inside, including those of `startTransaction()`. Each occupies a connection while
+ * that code waits for a lock.
+ */
 export function transactionsAround(frame: Frame | undefined): readonly TransactionScope[] {
   const scope = frame && scopeAround(frame)?.transaction;
   const manual = manualNodesAround(frame).map(({ transaction }) => transaction);
@@ -112,7 +115,8 @@ export function adviceOnUnit(
   defaults: LockDefaults = {},
 ): string | undefined {
   const written = options.waitTime === undefined ? defaults : options;
-  // A patient event handler has no `waitTime` of the user's, because the library computes it.
+  // No advice is given to an event handler with the long default wait (`isPatient`), because the library has computed its `waitTime`, and
+  // not the user.
   if (waitTime === 0 || wait?.isPatient === true || !mayMeanSeconds(written)) return undefined;
   return `waitTime: ${waitTime} means ${waitTime} milliseconds. For seconds, write '${waitTime}s'.`;
 }

@@ -7,13 +7,16 @@ import { getEventListeners } from 'node:events';
 import type { Hold } from '../call-tree/hold.js';
 
 /**
- * From this number of ended calls on, a lock's list is swept for calls without listeners. The number is high, because `fetch()` leaves its
- * listeners in place until a garbage collection.
+ * Each lock has a list of the ended nested calls that have left an abort listener behind. From this length on, the calls whose listeners
+ * are gone are removed from the list. The number is high, because `fetch()` leaves its listeners in place until a garbage collection.
  */
 const MANY_CALLS = 5_000;
 
 interface EndedCall {
-  /** The reference is weak, because Node still lists a listener after `onabort = null`, so the sweep can't find every unused signal. */
+  /**
+   * The call's `lease.signal`. The reference is weak, because Node still lists a listener after `onabort = null`, so counting listeners
+   * can't find every unused signal.
+   */
   readonly signal: WeakRef<AbortSignal>;
   /** The call's locks that may still be held. They are awaited from the last to the first. */
   readonly locks: Hold[];
@@ -24,7 +27,8 @@ const callsByLock = new WeakMap<Hold, EndedCalls>();
 /** Called when a call that has borrowed a lock is done. Removes the listeners of its signal once all its locks have ended. */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!hasListeners(signal)) return;
-  // The call's own locks come last, and so are awaited first, because they keep the call in memory.
+  // The locks that the call has acquired itself go last in the list, and so are awaited first, because they keep the call in memory. The
+  // locks of outer calls are awaited after them.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });

@@ -6,14 +6,17 @@ import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 
 const MB = 2 ** 20;
 
-/** Thresholds, as fractions of the heap that was free before the backlog. V8 collects garbage before garbage alone takes half of it. */
+/**
+ * The thresholds for a filling and a full heap, as fractions of the memory that was free before calls began to pile up. V8 collects garbage
+ * before garbage alone takes half of that memory.
+ */
 export const FILLING_SHARE = 1 / 3;
 export const FULL_SHARE = 2 / 3;
 
 export class FreeHeap {
   /** The heap limit of the process, in MB. */
   readonly limit = heapLimit();
-  /** The lowest heap usage since the backlog began, in MB. */
+  /** The lowest heap usage since waiting calls or events began to pile up, in MB. */
   private leastUsed = Infinity;
 
   /** How much of the heap was free at the lowest usage, in MB. */

@@ -17,7 +17,10 @@ import { releaseLease } from '../../contracts/lock-strategy.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 import type { LockedCall } from './locked-call.js';
 
-/** Calls with fewer keys don't prefetch, because three keys would save only one round trip. */
+/**
+ * Calls with fewer keys than this take them one by one, instead of requesting the later keys in parallel. Three keys would save only one
+ * round trip.
+ */
 const MIN_KEYS = 4;
 const MAX_TRIES = 64;
 
@@ -58,7 +61,8 @@ export class KeyPrefetch {
   async acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     const { key, signal } = request;
     const trying = this.tries.get(key);
-    // The tries are sent without the signal, because Node warns of more than ten listeners. So the abort is handled here.
+    // Handles the call's abort signal here. The parallel requests for later keys are sent without that signal, because Node warns of more
+    // than ten listeners.
     let abort = (): void => undefined;
     const aborted = new Promise<TryResult>((resolve) => (abort = () => resolve({})));
     signal?.addEventListener('abort', abort);
@@ -71,8 +75,8 @@ export class KeyPrefetch {
       if (lease !== undefined && this.tries.delete(key)) return lease;
       const waitTime = Math.max(0, request.waitTime - (performance.now() - askedAt));
       if (!(error instanceof LockBusyError)) this.end();
-      // A failed try is normally repeated as a waiting request. But the shutdown rejects waiters only once, and a store that didn't respond
-      // may have used up the whole `waitTime`.
+      // If the early, non-waiting request for this key has failed, it is normally repeated as a waiting request. There are two exceptions:
+      // the shutdown rejects waiters only once, and a store that didn't respond may have used up the whole `waitTime`.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
       return await this.acquireAndPrefetch(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
@@ -98,8 +102,8 @@ export class KeyPrefetch {
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
-    // Prefetching a single key saves no round trip. But a key that was busy is checked anyway: if it has become free, its holder may have
-    // released the other busy keys, too.
+    // With fewer than three keys, the current one is simply acquired, because prefetching a single key saves no round trip. But a key that
+    // was busy earlier is checked anyway: if it has become free, its holder may have released the other busy keys, too.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
     const check = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
@@ -118,14 +122,15 @@ export class KeyPrefetch {
   ): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // Nothing is tried if the first key was busy, because the call has then waited, and the result of the check is outdated.
+    // Requests the next keys in parallel, up to the first busy one. Nothing is requested if the current key was busy, because the call has
+    // then waited, and the check of which keys are free is outdated.
     for (const key of takeWhile(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }
 
   /**
-   * Releases the prefetched keys. A try that is still pending is released when its response arrives. If a release fails, the strategy
-   * repeats it, or the lock expires.
+   * Releases the keys that were acquired ahead of time. If such a request is still pending, its key is released when the response arrives.
+   * If a release fails, the strategy repeats it, or the lock expires.
    */
   private release(): void {
     for (const each of this.tries.values())

@@ -47,7 +47,8 @@ export class LoadShedder {
       this.heap.reset();
       return (this.overload = undefined);
     }
-    // Events have their own limit. A nested call always passes, because the outer call that holds a lock must be able to finish.
+    // Event handlers are never rejected here, because they have their own memory limit. Neither are nested calls, because the outer call
+    // that holds a lock must be able to finish.
     if (eventSource !== undefined || holderAround(currentFrame()) !== undefined) return undefined;
     const full = (this.overload ??= this.heap.usedShare() < FILLING_SHARE ? undefined : this.beginOverload());
     return full && size >= full.size + (full.keys.has(keys[0]) ? 0 : RESERVE) ? full.refusal : undefined;

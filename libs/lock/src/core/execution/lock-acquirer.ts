@@ -109,9 +109,11 @@ export class LockAcquirer {
   }
 
   /**
-   * Acquires the locks for a shared run of calls with `batch`, outside any other call. Emits no events, because each waiting call has its
-   * own {@link report}. The caller calls `markAcquired()` once it has chosen the calls of the run. The run takes no early position in the
-   * pool's queue, because calls that join it later would overtake queries that came before them.
+   * Acquires the locks for one run of a method with `batch`, which serves several waiting calls, outside any other call. Emits no events,
+   * because each waiting call has its own {@link report}. The caller calls `markAcquired()` once it has chosen the calls of the run.
+   *
+   * Unlike an ordinary call, the run doesn't queue for a database connection before it has its locks. Otherwise calls that join the run
+   * later would overtake queries that came before them.
    */
   takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
@@ -168,7 +170,8 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
-    // Inside an open transaction, the call acquires all its keys before it waits for any turn. This flag says that a turn was postponed.
+    // A nested call that reuses an outer lock must wait for parallel calls with the same key (its turn). Inside an open transaction, the
+    // call first acquires all its keys, and waits only then. This flag says that such a wait was postponed.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     let prefetch: KeyPrefetch | undefined;
@@ -181,7 +184,8 @@ export class LockAcquirer {
       if (locked.outer !== undefined || keys.length > 1) {
         const strategies = keys.map((key) => this.check(locked, key));
         prefetch = KeyPrefetch.of(locked, strategies);
-        // Event handlers don't wait for several keys in one request, because a handler would block its first keys for minutes meanwhile.
+        // `MultiKeyWaits` lets `typeormLock()` wait for all of a call's keys during the request for the first. Event handlers (`call.wait`)
+        // don't do that, because a handler would block its first keys for minutes meanwhile.
         if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
           later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
             this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, signal), outer),
@@ -208,8 +212,9 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // The transaction has ended since the turn was postponed. A parallel call may have taken that turn and be waiting for this key,
-          // which would be a deadlock. So the call releases everything and starts again.
+          // This call has postponed its wait for parallel calls with an earlier key, and the transaction has ended since. One of those
+          // calls may now have that key and be waiting for this one, which would be a deadlock. So the call releases everything and starts
+          // again.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
@@ -243,14 +248,18 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
-    // The key is borrowed from a caller. The transactions around this call must not commit while the call waits for its turn at the key.
+    // An outer call holds the key, so this call may have to wait for parallel nested calls with the same key. The transactions around this
+    // call must not commit meanwhile.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
     return strategy;
   }
 
-  /** Whether the call will join an outer transaction. Such a call waits for its turns only after joining: see {@link LockedCall}. */
+  /**
+   * Whether the call will join an outer transaction. Such a call joins first, and only then waits for parallel nested calls with the same
+   * key, or they would deadlock: see {@link LockedCall}.
+   */
   private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
     if (holds.some((hold) => hold.granted.lease.transaction !== undefined))
@@ -442,8 +451,8 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether a call requests an exclusive lock inside a transaction whose end the library can't see. Test doubles are exempt, because a
-   * test's transaction is never committed.
+   * Whether a call requests an exclusive lock inside a transaction whose end the library can't see. A strategy that a test has put in place
+   * is exempt, because a test's transaction is never committed.
    */
   private isInUnseenTransaction({ request, strategy }: KeyRequest): boolean {
     const guardsRows = request.limit === undefined && strategy.isOfTest !== true;

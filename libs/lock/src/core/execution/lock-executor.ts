@@ -243,8 +243,9 @@ export class LockExecutor {
     if (whenBusy === 'throw') throw error;
     // The cast is safe, because the types of the decorator and of `LockService` check that `whenBusy` returns the method's result type.
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
-    // A skipped call relies on the holder to do the work. In the grace period after a restart of Redis there may be no holder, so the call
-    // throws instead. The run of a claimed tick is exempt, because it has its own retries.
+    // A skipped call relies on the holder to do the work. But after a restart of Redis, all keys count as busy for a grace period, perhaps
+    // without a holder, so the call throws instead. A scheduled job that has taken its scheduled time is exempt, because it has its own
+    // retries.
     if (error.isGracePeriod === true && call.retriesAfter === undefined) throw error;
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;

@@ -98,14 +98,15 @@ export class LockStrategyProvider {
       const name = this.nameFor(resource, requested);
       return this.names.includes(name) ? name : undefined;
     } catch {
-      // A custom `nameFor` that chooses by tenant may throw for a key without a tenant.
+      // Falls back to the default rule, because the application's own `nameFor` may throw for a bare key prefix, as when it chooses by a
+      // tenant in the key.
       return requested ?? this.claimantOf(resource);
     }
   }
 
   /** Builds and connects all of them. If some have missed a table, the next call connects only those. */
   async connect(): Promise<void> {
-    // The claims are read here, so that a mistake in `resources` fails the startup, and not the first call.
+    // Reads the `resources` of all strategies here, so that a mistake in that option fails the startup, and not the first call.
     this.claims ??= this.readClaims();
     const { withoutTable } = this;
     const names = withoutTable.size > 0 ? [...withoutTable.keys()] : this.names;

@@ -45,7 +45,7 @@ export interface LockedCallParts {
  */
 export class LockedCall implements Lender, LeasedCall {
   readonly kind = 'call';
-  /** The frame of the code that made this call. Cleared when the call is done, so that the outer calls can be garbage collected. */
+  /** The async context of the code that made this call. Cleared when the call is done, so that the outer calls can be garbage collected. */
   outer: Frame | undefined = activeFrame();
   readonly holds: Hold[] = [];
   placeInPool: object | undefined;
@@ -53,10 +53,11 @@ export class LockedCall implements Lender, LeasedCall {
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /**
-   * For locks that are transactions: one hold for each transaction that the work must run in. `typeormLock()` puts several keys into one.
+   * For locks that are transactions: one of the call's locks for each transaction that the work must run in. `typeormLock()` puts several
+   * keys into one transaction.
    */
   transactionHolds: readonly Hold[] = NO_HOLDS;
-  /** The call's holds by key. Undefined for a call with one key, which needs no map. */
+  /** The call's locks by key. Undefined for a call with one key, which needs no map. */
   private readonly holdsByKey: Map<string, Hold> | undefined;
   private ownLease: Lease | undefined;
   private ownTransactions: CallTransactions | undefined;
@@ -131,7 +132,10 @@ export class LockedCall implements Lender, LeasedCall {
     return this.state === 'holding' && !this.holds.some(isEnded);
   }
 
-  /** A call that has lost its lock is never over, because code that it started must still learn of the loss. */
+  /**
+   * Whether un-awaited code that the call has started now runs as if outside the call. That never happens if the call has lost its lock,
+   * because that code must still learn of the loss.
+   */
   get isOver(): boolean {
     return this.state === 'releasing' && this.isDone && this.afterWrites === undefined && !this.isLost;
   }
@@ -163,7 +167,8 @@ export class LockedCall implements Lender, LeasedCall {
       return signal;
     }
     this.follower ??= weakFollowerOf(signal);
-    // An earlier abort listener may read this getter before the follower's own listener has run, so the abort is forwarded here too.
+    // Forwards the abort to `lease.signal` at once. Another abort listener may read this getter before the listener that normally forwards
+    // it has run.
     if (signal.aborted) this.follower.abort(signal.reason);
     return this.follower.signal;
   }
@@ -180,16 +185,16 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   lendable(strategy: LockStrategy, key: string): Hold | undefined {
-    // A call that is done still lends its key while an un-awaited `save()` keeps it held, because an `afterInsert` subscriber may need the
-    // key.
+    // A nested call can still reuse the lock of a call that is done, while an un-awaited `save()` keeps the lock held. An `afterInsert`
+    // subscriber of that `save()` may need the key.
     if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
     const hold = this.holdFor(key);
     return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
   }
 
   /**
-   * Finds the hold for a key as the application wrote it. Most keys are held in normalized form, but a key that names a row is held as
-   * written.
+   * Finds the call's lock for a key as the application wrote it. Most keys are locked in normalized form, but a key that names a table row
+   * is locked as written.
    */
   holdOf(typed: string): Hold | undefined {
     return this.holdFor(typed) ?? this.holdFor(storedKey(typed, this.options));
@@ -201,7 +206,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Adds a hold that the call has just acquired. The acquirer has requested the key inside the transactions of {@link transactionHolds}.
+   * Adds a lock that the call has just acquired. If the lock is a transaction that none of the call's earlier locks is in, it is also added
+   * to {@link transactionHolds}. `LockAcquirer` has requested the key inside those earlier transactions.
    */
   add(hold: Hold): void {
     const { key, strategy, lease } = hold.granted;
@@ -217,7 +223,10 @@ export class LockedCall implements Lender, LeasedCall {
       this.transactionHolds = [...this.transactionHolds, hold];
   }
 
-  /** Called when the call has acquired all its keys. `holdAtMost` starts here, unless the call must still wait for a turn. */
+  /**
+   * Called when the call has acquired all its keys. `holdAtMost` starts here, unless the call must still wait for parallel nested calls
+   * with the same key.
+   */
   markAcquired(): void {
     this.state = 'holding';
     this.heldSince = performance.now();
@@ -228,7 +237,7 @@ export class LockedCall implements Lender, LeasedCall {
     if (!this.needsTurns) this.timeLimit?.start();
   }
 
-  /** Whether the call has borrowed a key, and must still wait for its turn among the other borrowers. */
+  /** Whether the call reuses an outer lock, and must still wait for parallel nested calls that use the same key. */
   get needsTurns(): boolean {
     return this.holds.some(needsTurn);
   }
@@ -263,7 +272,10 @@ export class LockedCall implements Lender, LeasedCall {
     return this.transactionHolds.length > 0 ? this.transactions.hooks : undefined;
   }
 
-  /** Runs work inside this call's frame. If any of the locks are transactions, the work also runs inside those transactions. */
+  /**
+   * Runs work in this call's async context, so that it counts as inside the locks. If any of the locks are transactions, the work also runs
+   * inside those transactions.
+   */
   run<T>(work: () => Promise<T>): Promise<T> {
     const refusal = this.refusal();
     if (refusal !== undefined) return Promise.reject(refusal);
@@ -296,7 +308,10 @@ export class LockedCall implements Lender, LeasedCall {
     }
   }
 
-  /** Enters each transaction once, not once per key, because thousands of keys would overflow the stack. */
+  /**
+   * Runs work inside this call, and inside the transactions that its locks are, as with `typeormLock()`. Each transaction is entered once,
+   * not once per key, because thousands of keys would overflow the stack.
+   */
   private runInLockTransactions<T>(work: () => Promise<T>, run?: Frame['run']): Promise<T> {
     let joined = work;
     for (const hold of this.transactionHolds.length <= 1
@@ -383,7 +398,7 @@ export class LockedCall implements Lender, LeasedCall {
 
   private leaveHolds(): Promise<void> {
     const { holds, timeLimit } = this;
-    // The `holdAtMost` timer runs until the holds have ended, because it also limits un-awaited nested calls that borrow a lock.
+    // The `holdAtMost` timer runs until the locks are really released, because it also limits un-awaited nested calls that still use them.
     if (timeLimit !== undefined)
       void Promise.all(holds.map((hold) => hold.ended())).then(() => timeLimit.stop());
     const only = holds.length === 1 ? holds[0] : undefined;
@@ -422,8 +437,8 @@ export class LockedCall implements Lender, LeasedCall {
     };
     const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
       for (const hold of this.holds) {
-        // If an outer transaction keeps the lock, ending the hold is not enough: the lock would stay held for as long as the method hangs.
-        // So that transaction is rolled back.
+        // `holdAtMost` is over. If an outer transaction keeps the lock, it is not enough that this call gives up the key: the lock would
+        // stay held for as long as the method hangs. So that transaction is rolled back.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
         const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
         if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)

@@ -32,7 +32,8 @@ export class MultiKeyWaits implements LaterKeys {
     const at = strategies.findIndex((strategy) => strategy.locksInTransaction === true);
     if (at < 0) return undefined;
     const later = new Map<string, CallKey>();
-    // The list stops at a key of another strategy, because that key's holder may be waiting for one of the keys after it.
+    // Collects the following keys of the same strategy, which are waited for together. The list stops at a key of another strategy, because
+    // that key's holder may be waiting for one of the keys after it.
     for (let next = at + 1; strategies[next] === strategies[at]; next += 1) {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
@@ -76,7 +77,10 @@ export class MultiKeyWaits implements LaterKeys {
     return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;
   }
 
-  /** Resumes and returns the paused wait for a key. Undefined if the call has not waited for that key yet. */
+  /**
+   * Lists the call as a waiter for a key again, after it has waited for another of its keys in between, and returns that entry. Undefined
+   * if the call has not waited for this key yet.
+   */
   resume({ key }: CallKey): TrackedLock | undefined {
     const tracked = this.waits.get(key);
     if (tracked !== undefined) this.calls.resume(tracked);

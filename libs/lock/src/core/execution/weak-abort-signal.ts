@@ -5,7 +5,7 @@
  * Removing the listeners when the call ends would not be enough, because un-awaited work can add a listener later.
  */
 
-/** Keeps each following controller in memory for as long as the application keeps that controller's signal. */
+/** Keeps each controller of {@link weakFollowerOf} in memory for as long as the application keeps that controller's signal. */
 const followers = new WeakMap<AbortSignal, AbortController>();
 const collected = new FinalizationRegistry<() => void>((stopListening) => stopListening());
 
@@ -23,7 +23,8 @@ export function weakFollowerOf(combined: AbortSignal): AbortController {
   const stopListening = (): void => combined.removeEventListener('abort', abort);
   const abort = (): void => {
     stopListening();
-    // The stack trace of the abort reason may refer to the call, which the registry would then keep in memory.
+    // Removes the entry from the `FinalizationRegistry`. The stack trace of the abort reason may refer to the locked call, which the
+    // registry would otherwise keep in memory.
     collected.unregister(reference);
     reference.deref()?.abort(combined.reason);
   };

@@ -82,8 +82,8 @@ export class LockRuntime implements WaitPolicy {
     // The result is unused: this throws for an invalid key, before `EventWaits` chooses a strategy by the first key.
     typedKeys(call);
     return this.eventWaits.run(call, {
-      // A handler inside a manual transaction must not wait for minutes, because the transaction occupies a connection even if it has no
-      // locks.
+      // An event handler inside a transaction of `startTransaction()` must not wait for minutes, because the transaction occupies a
+      // connection even if it has no locks.
       isOutermost: () =>
         this.isOutermost(call, options) &&
         !manualNodesAround(activeFrame()).some(({ isCertain }) => isCertain),
@@ -103,7 +103,7 @@ export class LockRuntime implements WaitPolicy {
     });
   }
 
-  /** Whether a call is inside no lock and no transaction. A manual-transaction node counts only once its transaction has a lock. */
+  /** Whether a call is inside no lock and no transaction. A transaction of `startTransaction()` counts only once it has a lock. */
   private isOutermost(call: CallSpec, options: ResolvedLockOptions): boolean {
     const { coordinator } = this.app;
     const isInside = (node: TreeNode): boolean =>
@@ -124,8 +124,9 @@ export class LockRuntime implements WaitPolicy {
   }
 
   /**
-   * An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the shutdown has begun. A scheduled job
-   * that has claimed its tick may retry after a rejection, because no other server will run that tick.
+   * Requests one lock from its strategy. An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the
+   * shutdown has begun. A scheduled job that has taken a scheduled time for itself may retry after a rejection, because no other server
+   * will run that time.
    */
   request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease> {
     if (keyRequest.wait !== undefined) return this.eventWaits.acquire(keyRequest.wait, keyRequest, send);

@@ -32,6 +32,8 @@ export class ServiceOptionChecks {
   ) {}
 
   /**
+   * Checks that a `LockService` call says whether it wants a transaction, if the application's ORM needs that.
+   *
    * @throws {LockConfigurationError} the application's ORM requires the option `transaction`, and neither the call nor the defaults set it.
    */
   checkChoice({ label, options }: CallSpec): void {

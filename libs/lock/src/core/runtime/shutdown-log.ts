@@ -40,7 +40,7 @@ export function warnOfHolders(holding: CallList): void {
   );
 }
 
-/** Stops waiting for the due `afterCommit()` callbacks, and logs why they are unfinished. */
+/** Stops waiting for the unfinished `afterCommit()` callbacks whose transactions have ended, and logs why they are unfinished. */
 export function abandonFollowUps(followUps: FollowUps): void {
   warnOfFollowUps(
     followUps.abandon(({ isWaiting }) => isWaiting),

@@ -60,7 +60,9 @@ const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(
 /** What a Nest application adds to the shutdown. `createLocks` has none of these parts. */
 interface ApplicationParts {
   readonly jobs?: {
-    /** Claims no more ticks. Resolves when the jobs of the claimed ticks have been called. */
+    /**
+     * Stops taking scheduled times of jobs for this server. Resolves when the jobs have been called for the times that were taken already.
+     */
     endClaims(): Promise<void>;
     /** Writes the pending records of jobs, and waits for a second at most. */
     flush(): Promise<void>;
@@ -77,17 +79,23 @@ export class Shutdown {
   private readonly steps = this.takeSteps();
   /** Settles when the steps of the current phase have finished. */
   private progress: Promise<unknown> | undefined;
-  /** For how many milliseconds the steps have waited so far. */
+  /**
+   * For how many milliseconds the shutdown has waited for calls and stores so far. The time that Nest and the application's hooks take
+   * doesn't count.
+   */
   private waited = 0;
   private readonly retiring = new AbortController();
   private readonly draining = new AbortController();
   /** Aborts when the shutdown begins, after which this process must not become a leader. */
   readonly elections: AbortSignal = this.retiring.signal;
-  /** Aborts when the draining begins. From then on, calls request their locks through {@link acquireLate}. */
+  /**
+   * Aborts in Nest's `beforeApplicationShutdown`, when the library begins to wait for running calls. From then on, calls request their
+   * locks through {@link acquireLate}.
+   */
   readonly signal: AbortSignal = this.draining.signal;
   /**
-   * The pause before a call is rejected in the closing phase. All calls share one timer, because overlapping timers would keep the process
-   * alive forever.
+   * The delay before a new call is rejected in the last phase of the shutdown, when the stores are closing. All calls share one timer,
+   * because overlapping timers would keep the process alive forever.
    */
   private refusalPause: Promise<void> | undefined;
 
@@ -124,17 +132,19 @@ export class Shutdown {
     // The time in which an event must get its lock, even if its `waitTime` is longer.
     const eventTime = Math.max(SHUTDOWN_STEP_TIMEOUT_MS, holderTime / 2);
 
-    // Retiring. The application is about to close what its jobs and leaders need, so other servers must take over.
+    // The phase `retiring`: this server starts no more scheduled jobs, and becomes no leader. The application is about to close what its
+    // jobs and leaders need, so other servers must take over.
     const claims = jobs?.endClaims();
     this.retiring.abort();
     yield;
 
-    // Draining. The backlog of events is not awaited yet, because an open consumer would keep refilling the backlog.
+    // The phase `draining`: waits for the calls that wait for or hold a lock. Waiting event handlers are not awaited yet, because a message
+    // consumer that is still open would keep adding new ones.
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // An event that arrives after `acceptsUntil` would have less than a second left. So it is treated as a late call, which may wait for a
-    // second.
+    // An event that arrives after `acceptsUntil` would have less than a second left to get its lock. So it is treated like any other call
+    // that begins during the shutdown, which may wait for a second.
     events.acceptsUntil = drainingSince + eventTime - SHUTDOWN_STEP_TIMEOUT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, SHUTDOWN_STEP_TIMEOUT_MS);
@@ -144,9 +154,9 @@ export class Shutdown {
       warnOfWaiters(waiting, drainingSince);
       strategies.rejectWaiters();
     }
-    // The jobs of claimed ticks must begin here, because other servers skip a tick that this server has claimed.
+    // Waits until the jobs have begun whose scheduled time this server has already taken, because the other servers skip that time.
     await this.waitFor(claims, holderTime);
-    // A rejected waiter needs time to leave the store's queue.
+    // Waits for the rejected calls, which need time to leave the store's queue.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
     // The records of jobs are written here, because the application may close the store's connection in its next hook.
@@ -160,7 +170,8 @@ export class Shutdown {
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
-    // Events. An event that gets its lock at the last moment has as much time to run as any holder.
+    // The phase `events`: waits for the event handlers. A handler that gets its lock at the last moment has as much time to run as any
+    // holder.
     clearInterval(consumerTimer);
     await this.waitWhile(() => events.backlog.size > 0, eventTime);
     clearTimeout(eventTimer);
@@ -179,15 +190,16 @@ export class Shutdown {
     const latestEnd = eventTime + holderTime + SHUTDOWN_STEP_TIMEOUT_MS;
     let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
     const hasFollowUps = (): boolean => followUps.due.length > 0;
-    // This is a loop, because an `afterCommit()` callback may start a locked call without awaiting it, and that call may register another
-    // callback.
+    // Waits for the last locked calls and `afterCommit()` callbacks. This is a loop, because a callback may start a locked call without
+    // awaiting it, and that call may register another callback.
     const finishLastWork = async (): Promise<void> => {
       await finishLateCalls();
       const began = this.waited;
       const until = Math.min(began + followUpTime, latestEnd);
       while (this.waited < until && hasFollowUps()) {
         await this.waitWhile(hasFollowUps, until);
-        // A locked method that a follow-up is running counts as a late call, so it keeps its lock at least until `shutdownTimeout` is over.
+        // A locked method that an `afterCommit()` callback has called gets as much time as other calls that began during the shutdown. So
+        // it keeps its lock at least until `shutdownTimeout` is over.
         lastCallsEnd = Math.max(lastCallsEnd, until);
         await finishLateCalls();
       }
@@ -197,7 +209,7 @@ export class Shutdown {
     await finishLastWork();
     yield;
 
-    // Closing. New calls are rejected from here on.
+    // The phase `closing`: new calls are rejected from here on, and the stores are closed.
     await finishLastWork();
     warnOfHolders(holding);
     events.drops.close();
@@ -230,7 +242,8 @@ export class Shutdown {
     try {
       return await send({ ...request, waitTime }).catch((error: unknown) => {
         if (!(error instanceof LockShutdownError)) throw error;
-        // The shutdown's `rejectWaiters` is meant for calls that waited before the draining began, so a late call retries once.
+        // A call that began during the shutdown retries once after a `LockShutdownError`. The shutdown's `rejectWaiters` rejects all
+        // waiters, but is meant only for the calls that were waiting before.
         return send({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
       });
     } catch (error) {
@@ -241,14 +254,14 @@ export class Shutdown {
     }
   }
 
-  /** Waits until the work is done, or the clock `waited` shows `until`. */
+  /** Waits until the work is done, or until the shutdown's total waiting time ({@link waited}) reaches `until` milliseconds. */
   private async waitFor(work: Promise<unknown> | undefined, until: number): Promise<void> {
     const began = performance.now();
     if (work !== undefined) await withTimeout(Math.max(0, until - this.waited), work);
     this.waited += Math.max(0, performance.now() - began);
   }
 
-  /** Waits until the condition is false, or the clock `waited` shows `until`. */
+  /** Waits until the condition is false, or until the shutdown's total waiting time ({@link waited}) reaches `until` milliseconds. */
   private async waitWhile(isAnyLeft: () => boolean, until: number): Promise<void> {
     while (this.waited < until && isAnyLeft()) {
       const began = performance.now();

@@ -69,9 +69,9 @@ type Ending = Pick<LockEventMap['leadershipEnded'], 'reason' | 'error'>;
 
 export class LeaderElection {
   private readonly logger = new Logger('DistributedLock');
-  /** Aborts to end the current term: when the candidate's signal aborts, or the shutdown begins draining. */
+  /** Aborts to end this process's current leadership: when the caller's signal aborts, or in Nest's `beforeApplicationShutdown`. */
   private readonly stop: AbortSignal;
-  /** Aborts to end the wait for a term. It aborts with {@link stop}, or sooner, as soon as the shutdown begins. */
+  /** Aborts to end this process's wait to become the leader. It aborts with {@link stop}, or sooner, as soon as the shutdown begins. */
   private readonly withdrawal: AbortSignal;
   /** The quoted key, for log messages. */
   private readonly quotedKey: string;
@@ -108,7 +108,8 @@ export class LeaderElection {
         isFirst = false;
         if (await this.runTerm(lease)) return;
       } catch (error) {
-        // Early in the shutdown, `withdrawal` has aborted while a term still runs. A failure of that term must still be logged.
+        // Decides whether the error only comes from stopping. Early in the shutdown, this process no longer applies for leadership, but may
+        // still be leading. If the leader's work fails then, the error must still be logged.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
         if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
         // Only the first attempt throws a configuration error. A later one can't come from the options: the store may have restarted with a
@@ -131,7 +132,8 @@ export class LeaderElection {
   }
 
   /**
-   * Runs one term, and releases its lock. Resolves to true if the work has finished, and to false if the process should try to lead again.
+   * Runs the leader's work for one period of leadership, and releases the lock. Resolves to true if the work has finished, and to false if
+   * the process should try to lead again.
    */
   private async runTerm(lease: Lease): Promise<boolean> {
     await using held = lease;

@@ -14,7 +14,10 @@
  */
 import { hexOfObjectId } from '../../../contracts/keys/mongo-object-id.js';
 
-/** A call that waits to join a run: its items, and since when it waits. Times are milliseconds of one clock. */
+/**
+ * A call of a method with `batch` that waits to be served by a shared run: its items, and since when it waits. Times are milliseconds of
+ * one clock.
+ */
 export interface BatchCandidate {
   readonly items: readonly unknown[];
   readonly since: number;
@@ -25,8 +28,8 @@ export interface StoreRequest {
   readonly at: number;
   readonly waitTime: number;
   /**
-   * Whether the request may wait beyond the `waitTime` of calls that were queued before it. The store can't time those calls out, so a
-   * timer must.
+   * Whether this shared lock request may wait beyond the `waitTime` of the calls that were queued before it was sent. The store can't time
+   * those calls out, so a timer must.
    */
   readonly outlastsCalls: boolean;
 }
@@ -34,7 +37,10 @@ export interface StoreRequest {
 /** The shortest `waitTime` of a request during an outage. A shorter request could time out before a store that has recovered responds. */
 const MIN_RETRY_MS = 250;
 
-/** The waiting calls of one kind, the oldest first. */
+/**
+ * The waiting calls of a method with `batch` that may share a run, because they have the same object, keys and other arguments. The oldest
+ * call comes first.
+ */
 export class BatchQueue<Call extends BatchCandidate> {
   private readonly calls = new Set<Call>();
   private lastResponse: 'none' | 'answered' | 'unavailable' = 'none';
@@ -63,9 +69,9 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Plans the next request. Normally it waits for a whole `waitTime`, because a series of short requests would never reach the head of the
-   * store's queue. During an outage, the request ends at the oldest call's deadline, because only the store's response tells whether that
-   * call fails as busy or as unavailable.
+   * Plans the next lock request for the queued calls. Normally it waits for a whole `waitTime`, because a series of short requests would
+   * never reach the head of the store's queue. During an outage, the request ends at the oldest call's deadline, because only the store's
+   * response tells whether that call fails as busy or as unavailable.
    */
   request(now: number): StoreRequest {
     const { lastResponse, waitTime } = this;
@@ -101,7 +107,7 @@ export class BatchQueue<Call extends BatchCandidate> {
     return this.take(({ since }) => since <= request.at && since + this.waitTime <= now);
   }
 
-  /** Whether calls from before a request still wait. */
+  /** Whether the queue still has calls that arrived before the given lock request was sent. */
   hasCallsBefore(request: StoreRequest): boolean {
     const [oldest] = this.calls;
     return oldest !== undefined && oldest.since <= request.at;

@@ -20,7 +20,7 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   private reject: ((error: unknown) => void) | undefined;
   private onAbort: (() => void) | undefined;
 
-  /** @param reports - one per key, in the order in which they are taken */
+  /** @param reports - report the call's lock events, one per key, in the order in which the keys are taken */
   constructor(
     readonly batch: BatchPart,
     private readonly reports: readonly LockReporter[],
@@ -117,8 +117,8 @@ export class SharedRun {
   }
 
   /**
-   * A `LockLostError` carries the method's result, and each caller may see only its own part. If the error comes from a nested call, its
-   * result may concern the items of all callers, so that result is left out.
+   * Returns the error for one caller of a failed batch. A `LockLostError` carries the method's result, and each caller may see only its own
+   * part. If the error comes from a nested call, its result may concern the items of all callers, so that result is left out.
    */
   private errorOfPart(error: unknown, from: number, to: number): unknown {
     if (!(error instanceof LockLostError) || error.result === undefined || this.calls.length === 1)

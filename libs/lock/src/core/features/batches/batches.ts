@@ -29,7 +29,10 @@ export interface BatchParts {
  */
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
-  /** One scheduler for each kind of call (see `kindOf`). A scheduler exists only while it has waiting calls. */
+  /**
+   * One scheduler for each group of calls that may share a run: the same method, object, keys and other arguments (`kindOf`). A scheduler
+   * exists only while it has waiting calls.
+   */
   private readonly schedulers = new Map<string, BatchScheduler>();
 
   constructor(private readonly app: BatchParts) {}
@@ -125,7 +128,10 @@ class BatchScheduler {
   private controller: AbortController | undefined;
   private timer: NodeJS.Timeout | undefined;
   private isClosed = false;
-  /** When the store's grace period ends, according to its last `LockBusyError`. */
+  /**
+   * When the store begins to grant locks again after a restart, as with the grace period of Redis, according to the store's last
+   * `LockBusyError`.
+   */
   private graceEndsAt = 0;
 
   /** @param call - any one of the queued calls, for the keys and the label */

@@ -21,12 +21,15 @@ import { storedKey } from '../../../contracts/keys/stored-key.js';
 import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/heap-monitor.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
-/** The size of the reserve for brokers' handlers, in events per MB of the heap limit. A waiting event takes about 12 KB. */
+/**
+ * How many more events the handlers of message brokers may keep waiting when the heap is full, per MB of the heap limit. A waiting event
+ * takes about 12 KB.
+ */
 const RESERVE_PER_MB = 8;
 
 /**
- * The maximum number of non-waiting tries at a time in a full heap. A try takes as much memory as a waiting event, and lasts for seconds if
- * the store doesn't respond.
+ * When the heap is full, a new event may only request its lock once, without waiting. This is the most such requests at a time. Each takes
+ * as much memory as a waiting event, and lasts for seconds if the store doesn't respond.
  */
 const MAX_TRIES = 300;
 
@@ -34,9 +37,9 @@ const MAX_TRIES = 300;
 const MIN_MEASURED_EVENTS = 20;
 
 /**
- * When a store recovers from an outage, all waiting keys get their locks at once, which takes 2 to 4 KB more per key. The backlog and those
- * grants must fit into this fraction of the free heap, because V8 ends a process that keeps collecting garbage in a heap which is four
- * fifths full.
+ * The fraction of the free heap that the waiting events may use, counting the memory that their locks will need. When a store recovers from
+ * an outage, all waiting keys get their locks at once, which takes 2 to 4 KB more per key. V8 ends a process that keeps collecting garbage
+ * in a heap which is four fifths full.
  */
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
@@ -47,7 +50,10 @@ export class Backlog {
   size = 0;
   /** The number of waiting events for each handler of a message broker, by the handler's label. */
   private readonly ofBrokers = new Map<string, number>();
-  /** The values of `size` and `ofBrokers` from just before the heap began to fill. */
+  /**
+   * The numbers of waiting events (`size` and `ofBrokers`) from just before the heap began to fill. They show which handler has caused the
+   * growth since.
+   */
   private before = { size: 0, ofBrokers: new Map<string, number>() };
   /** The number of waiting events for each normalized key. */
   private readonly ofKeys = new Map<string, number>();

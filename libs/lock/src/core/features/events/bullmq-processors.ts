@@ -39,9 +39,9 @@ export function isProcessor(self: object, prototype: object): boolean {
 }
 
 /**
- * Runs the locked call of a processor, and puts the job back into its queue if the call gets no lock.
+ * Runs the locked call of a BullMQ processor, and puts the job back into its queue if the call gets no lock.
  *
- * @param call - calls `onBegin` before the method runs
+ * @param call - makes the locked call, and calls `onBegin` before the method runs
  */
 export function processJob(
   host: object,

@@ -46,7 +46,7 @@ const TRY_AGAIN_LATER = 1013;
 
 /**
  * The metadata key of `@Cron`, `@Interval` and `@Timeout` from `@nestjs/schedule`. A scheduled method never counts as an event handler,
- * because jobs have their own rules, and ticks would pile up during a long wait.
+ * because jobs have their own rules, and the scheduler's later calls would pile up during a long wait.
  */
 const SCHEDULE = 'SCHEDULER_TYPE';
 

@@ -35,7 +35,7 @@ import { EventQueues } from './waiting-event-queues.js';
 
 export const EVENT_WAIT_MS = 600_000;
 
-/** An event with less time left than this doesn't retry after a rejection. */
+/** An event handler with less of its waiting time left than this doesn't request its lock again after a rejection. */
 const MIN_RETRY_MS = 1_000;
 
 /** The warning about an outage is logged at most once in this time. */
@@ -65,15 +65,18 @@ export class EventWaits {
   readonly drops = new DropLog();
   /** Set by the shutdown. Events that arrive after this time are treated as ordinary calls. */
   acceptsUntil = Infinity;
-  /** The queues of each strategy, by the strategy's name. */
+  /** The queues of waiting events for each strategy, by the strategy's name. */
   private readonly queues = new Map<string, EventQueues>();
   private lastOrder = 0;
   private warnedAt = -Infinity;
   /** Set by the shutdown. In-process events, such as those of `@OnEvent`, that arrived before this time have been dropped. */
   private droppedUntil = -Infinity;
-  /** How long a patient event waits in total, in milliseconds. */
+  /** How long an event handler waits for its lock in total, in milliseconds, if none of its own options limits the wait. */
   private readonly maxWait: number;
-  /** After how many milliseconds of an outage a patient event runs without its lock. Undefined if it never does. */
+  /**
+   * If the module's default is `whenUnavailable: 'run'`: after how many milliseconds of an outage a waiting event handler runs without its
+   * lock. Otherwise undefined.
+   */
   private readonly maxOutage: number | undefined;
 
   constructor(
@@ -89,15 +92,18 @@ export class EventWaits {
   async run<T>(call: CallSpec, runner: EventRunner<T>): Promise<T> {
     const wait = this.waitOf(call);
     let hasBegun = false;
-    /** Whether the backlog lets the event wait, try once, or neither. Undefined while the event is treated as an ordinary call. */
+    /**
+     * Whether there is enough memory for the event to wait, to request its lock only once, or for neither. Undefined while the event is
+     * treated as an ordinary call.
+     */
     let admission: Admission | undefined;
     const begin = (): void => {
       if (admission !== undefined && !hasBegun) this.backlog.count(call, admission, -1);
       hasBegun = true;
       this.queuesOf(wait).noteSuccess();
     };
-    // An un-awaited event that was emitted inside a lock begins as an ordinary call. That outer lock may end during the first attempt, so
-    // each attempt checks again whether the event may join the backlog.
+    // An un-awaited event that was emitted inside a lock begins as an ordinary call, with a short wait. That outer lock may end during the
+    // first attempt, so each attempt checks again whether the event may get the long wait of an event handler.
     const mayJoin = (): boolean =>
       admission === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
@@ -159,7 +165,8 @@ export class EventWaits {
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
         // With the default `whenUnavailable: 'run'`, the executor catches this error and runs the method without its lock. If this request
-        // was a probe, it counts as a response, so that the parked events retry and run too.
+        // was only a test of whether the store is back (a probe), `hasResponded` stays true, so that the events which were held back retry
+        // and run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
         hasResponded = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
@@ -169,8 +176,8 @@ export class EventWaits {
         parked = isPatient ? queues.park(wait, endsAt) : undefined;
       } finally {
         queues.delete(key, attempt);
-        // The probe is reported in a later microtask, once this event awaits its next instruction. Otherwise the later events of its queue
-        // would wake first.
+        // If this request was the test of whether the store is back (a probe), its result is reported in a later microtask, once this event
+        // is in its key's queue again. Otherwise the later events for the key would be woken before this one.
         if (isProbe) void Promise.resolve().then(() => queues.probed(hasResponded));
       }
     }
@@ -211,8 +218,8 @@ export class EventWaits {
   }
 
   /**
-   * Turns an event into a single non-waiting attempt, for a full heap. The call joins no batch, because the later calls of that batch would
-   * inherit its `waitTime: 0`.
+   * Turns an event into a call that requests its lock once and doesn't wait, because the heap is too full for more waiting events. The call
+   * joins no batch, because the later calls of that batch would inherit its `waitTime: 0`.
    */
   private asOneTry(call: CallSpec, wait: EventWait): CallSpec {
     // A handler that was configured to wait gets an error if the lock is busy, so that its event is not skipped silently.
@@ -275,7 +282,8 @@ function reasonOf(error: LockError, { isPatient }: EventWait, admission: Admissi
 }
 
 /**
- * Whether a later attempt may succeed. A lock can be lost before the method begins, while the call waits for its next key or its fence.
+ * Whether a later attempt of an event may succeed after this error. That includes a lost lock, because a lock can be lost before the method
+ * begins, while the call waits for its next key or writes its fencing token.
  *
  * A configuration error, such as a missing table, is not transient, so it fails the event at once.
  */

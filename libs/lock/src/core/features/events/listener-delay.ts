@@ -35,13 +35,16 @@ import type { LockedCall } from '../../execution/locked-call.js';
 interface BlockingSender {
   readonly node: TreeNode;
   readonly end: Promise<unknown>;
-  /** Makes the sender's method or transaction fail with this error when it ends, and resolves `end` at once. */
+  /**
+   * Makes the method or transaction that emitted the event fail with this error when it ends. Resolves `end` at once, so that the listener
+   * can go on.
+   */
   fail(error: Error): void;
 }
 
 /**
- * Checks whether the values contain a handle of the transaction. The check runs outside any request's async context, because an ORM also
- * finds transactions through that context, which each listener inherits from its sender.
+ * Checks whether the values contain a `tx` or entity manager of the transaction. The check runs outside any request's async context,
+ * because an ORM also finds transactions through that context, which each listener inherits from the code that emitted the event.
  */
 const isAmong = AsyncResource.bind((transaction: TransactionScope, values: readonly unknown[]) =>
   transaction.isAmong(values),
@@ -70,8 +73,8 @@ function frameOfSender(): Frame | undefined {
 }
 
 /**
- * If a listener's call needs a key that the event's sender holds, returns a promise that resolves when the call may proceed. Returns
- * undefined if the call may proceed at once, or is not made by a listener.
+ * If an event listener's call needs a key that the code which emitted the event holds, returns a promise that resolves when the call may
+ * proceed. Returns undefined if the call may proceed at once, or is not made by a listener.
  */
 export function waitForSender(
   call: LockedCall,
@@ -89,7 +92,8 @@ export function waitForSender(
     const strategy = strategyOf(typed);
     const lender = lenderOf(call.outer, strategy, key);
     if (own.some((node) => node === lender?.owner)) continue;
-    // The call waits for the innermost blocking sender only. It then comes here again, and finds the senders further out.
+    // The listener waits only for the innermost method or transaction that has the key, among those around the code that emitted the event.
+    // Afterwards this function is called again, and finds the ones further out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
       const blocker = blockingSenderAt(frame, strategy, key, given);
       if (blocker !== undefined) return waitFor(blocker, call, typed, own);
@@ -106,7 +110,9 @@ export function waitForSender(
   return undefined;
 }
 
-/** Whether a listener's call has a transaction, and a key that its sender or the sender's transaction holds. */
+/**
+ * Whether a listener's call has a transaction, and a key that the code which emitted the event holds, itself or through its transaction.
+ */
 function writesWithKeyOf(
   { frame }: Sender,
   call: LockedCall,
@@ -157,10 +163,11 @@ function blockingSenderAt(
 }
 
 /**
- * Waits until the sender has ended. A sender that awaits its listener's result would deadlock, and only a timeout can detect that. So after
- * the timeout the sender fails, even if it is merely slow. The listener then proceeds, which ends the deadlock.
+ * Makes a listener's call wait until the method or transaction that emitted the event has ended. If that method awaits the listener's
+ * result, they deadlock, and only a timeout can detect that. So after the timeout the emitting method fails, even if it is merely slow. The
+ * listener then proceeds, which ends the deadlock.
  *
- * @param own - the listener's own calls and savepoints, which the sender may need
+ * @param own - the listener's own calls and savepoints, which the emitting method may need
  */
 function waitFor(
   blocker: BlockingSender,
@@ -180,6 +187,7 @@ function waitFor(
   const wait = { blockers: () => [blocker.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
   void blocker.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
-  // The empty `outsideLocks()` makes MikroORM forget the sender's committed transaction, which would reject the listener's queries.
+  // The empty `outsideLocks()` makes MikroORM forget the committed transaction in which the event was emitted. That transaction would
+  // reject the listener's queries.
   return blocker.end.then(() => outsideLocks(() => undefined));
 }

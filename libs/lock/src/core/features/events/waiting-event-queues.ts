@@ -14,13 +14,16 @@
  */
 import type { EventWait } from '../../call/call-spec.js';
 
-/** The first pause before a probe. The pause doubles with each probe, and is reset once an event handler's method begins. */
+/**
+ * After the store has rejected an event, the delay before a request tests whether the store is back. The delay doubles with each test, and
+ * is reset once an event handler's method begins.
+ */
 const MIN_PAUSE_MS = 50;
 const MAX_PAUSE_MS = 1_000;
 
 /**
- * The maximum number of parked events that are woken in one turn of the event loop. Waking a whole backlog could block the loop for longer
- * than a `ttl`. Then the first event would lose its lock and pause the queue, again and again.
+ * When the store is back after an outage, at most this many of the events that were held back retry in one turn of the event loop. Waking
+ * all could block the loop for longer than a `ttl`. Then the first event would lose its lock and stop its key's queue, again and again.
  */
 const MAX_WAKES = 100;
 
@@ -31,7 +34,10 @@ export interface Attempt {
   readonly controller: AbortController;
 }
 
-/** What a parked event does next: request its lock as usual, send a probe, or fail with the error because its time is over. */
+/**
+ * What an event that was held back during an outage does next: request its lock as usual (`ask`), test with a non-waiting request whether
+ * the store is back (`probe`), or fail with the error because its time is over.
+ */
 export type Instruction = 'ask' | 'probe' | Error;
 
 interface Parked {
@@ -48,9 +54,12 @@ interface PausedQueue {
 
 export class EventQueues {
   private readonly attempts = new Map<string, Set<Attempt>>();
-  /** The paused queues by key. The first queue in the map sends the next probe. */
+  /**
+   * For each key whose request the store has rejected, the events that are held back until the store responds again. The first key in the
+   * map sends the next request that tests the store.
+   */
   private readonly paused = new Map<string, PausedQueue>();
-  /** The parked events of the queues that are opening, with the oldest last. */
+  /** The events that were held back during an outage, and may now request their locks again, with the oldest last. */
   private toWake: Parked[] = [];
   private timer: NodeJS.Timeout | undefined;
   private isProbing = false;
@@ -70,7 +79,7 @@ export class EventQueues {
   pause(key: string, order: number, failure: Error): void {
     this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set(), isOpening: false });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
-      // An event that is not patient has its own limit for waiting, and is never parked. So its request must not be aborted.
+      // The request of an event whose own options limit its wait (not `isPatient`) is not aborted, because such an event never retries.
       if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
       this.delete(key, attempt);
       attempt.controller.abort(failure);
@@ -79,8 +88,9 @@ export class EventQueues {
   }
 
   /**
-   * Parks an event while its key's queue is paused, and resolves to what the event does next. Returns undefined if the queue is open. After
-   * the instruction 'probe', the caller must call {@link probed}.
+   * Holds an event back if the store has rejected an earlier event for its key, and resolves to what the event does next. Returns undefined
+   * if the event may request its lock at once. After the instruction 'probe', which tests whether the store is back, the caller must call
+   * {@link probed}.
    */
   park(wait: EventWait, endsAt: number): Promise<Instruction> | undefined {
     const queue = this.paused.get(wait.key);
@@ -94,14 +104,14 @@ export class EventQueues {
   }
 
   /**
-   * Called when an event handler's method has begun, and resets the pause between probes. A granted lock alone doesn't prove that the
-   * outage is over, because the call's transaction may still fail to begin.
+   * Called when an event handler's method has begun. Resets the growing delay between the requests that test whether the store is back. A
+   * granted lock alone doesn't prove that the outage is over, because the call's transaction may still fail to begin.
    */
   noteSuccess(): void {
     if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;
   }
 
-  /** Rejects the events that pass `isOver`, whether they are waiting in the strategy or parked. */
+  /** Rejects the events that pass `isOver`, whether they are waiting in the strategy, or are held back here during an outage. */
   interrupt(reason: Error, isOver: (wait: EventWait) => boolean): void {
     for (const attempts of this.attempts.values())
       for (const { wait, controller } of [...attempts].reverse()) if (isOver(wait)) controller.abort(reason);
@@ -127,7 +137,7 @@ export class EventQueues {
       if (queue.parked.size === 0) this.paused.delete(event.wait.key);
       event.wake('ask');
     }
-    // More events may have been parked in the opening queues meanwhile.
+    // Looks again for events to wake, because new events may have lined up behind the held-back ones meanwhile.
     if (this.toWake.length === 0) this.toWake = this.openingEvents();
     if (this.toWake.length > 0) setImmediate(() => this.wakeSome());
   }
@@ -151,7 +161,7 @@ export class EventQueues {
     const first = [...this.paused].find(([, { isOpening }]) => !isOpening);
     if (first === undefined) return;
     const [key, line] = first;
-    // The queue moves to the end of the rotation, because the store may fail for this key only.
+    // Moves this key to the end of the map, so that another key tests the store next time. The store may fail for this key only.
     this.paused.delete(key);
     this.paused.set(key, line);
     const oldest = [...line.parked].reduce((one, other) => (one.wait.order < other.wait.order ? one : other));
@@ -160,7 +170,7 @@ export class EventQueues {
     oldest.wake('probe');
   }
 
-  /** Fails the parked events that pass `isOver`, and deletes the queues that are then empty. */
+  /** Fails the held-back events that pass `isOver` with the store's last error, and deletes the queues that are then empty. */
   private refuse(isOver: (event: Parked) => boolean): void {
     for (const [key, { parked, failure }] of this.paused) {
       for (const event of parked) {

@@ -11,7 +11,7 @@ import {
 } from './stored-job.js';
 import type { Due } from './tick.js';
 
-/** A job's record is deleted this long after the next tick that the last server with this job had planned. */
+/** A job's record is deleted this long after the last scheduled time that any server had planned for the job. */
 const KEEP_MS = 30 * 24 * 3_600_000;
 
 /**
@@ -23,7 +23,7 @@ const ROLLOUT_MS = 600_000;
 const MAX_ACTIVE_RUNS = 4;
 
 /**
- * What a process reports about a job:
+ * What a process reports about a job. A tick is one scheduled time, and a process claims a tick so that no other process runs it.
  * - `scheduled`: the process fires the job from now on.
  * - `stopped`: the process no longer fires the job.
  * - `disabled`: the process has started with the job disabled.
@@ -42,7 +42,7 @@ export type JobEvent = JobEventPayload & {
   /** The schedules of this process's other jobs with the same key. They tell the jobs' records apart if the methods have the same label. */
   readonly siblings: readonly string[];
   readonly at: number;
-  /** The process's next tick after `at`. */
+  /** The next scheduled time after `at`, as this process has planned it. */
   readonly next: Due | null;
 };
 
@@ -52,8 +52,9 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  // A new record's `usedUntil` is the time of this write, and not of the event, because the store may have lost a record and its claims in
-  // between. Catching up an earlier tick could then run it twice.
+  // Creates the job's record if there is none. Scheduled times up to `usedUntil` are never caught up. It is the time of this write, and not
+  // of the event, because the store may have lost its data in between, including which times have run. Catching up an earlier time could
+  // then run it twice.
   const old = found ?? {
     ...job,
     since: event.at,
@@ -98,8 +99,8 @@ function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
 }
 
 /**
- * Updates a record whose job may have a new schedule. An overdue tick of the old schedule stays overdue, but no earlier tick of either
- * schedule is caught up.
+ * Updates a record whose job may have a new schedule. If a run of the old schedule is overdue, the job stays overdue. But no scheduled time
+ * from before the change is caught up.
  */
 function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJob {
   if (job.schedule === name.schedule) return { ...job, ...name };
@@ -115,8 +116,8 @@ function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJ
 }
 
 /**
- * Updates the record of a stopped job that is scheduled again. The ticks during the stop don't count as missed. A tick that was missed
- * before the stop stays overdue, and can be caught up until the next tick.
+ * Updates the record of a stopped job that is scheduled again. The scheduled times during the stop don't count as missed. One that was
+ * missed before the stop stays overdue, and can be caught up until the next scheduled time.
  */
 function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   const { stoppedAt } = job;
@@ -154,14 +155,18 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
-    // Only ended runs move `due`, because an active run may still be waiting for the key, and be skipped.
+    // `due` is the first scheduled time that has not run yet. Only ended runs move it forward, because an active run may still be waiting
+    // for the key, and be skipped.
     due: all.reduce((due, each) => (isAlive(each, now) ? due : laterOf(due, each.next)), job.due),
     runs: all.filter((each) => each === ended || active.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
   };
 }
 
-/** Removes a skipped run from the record. Its tick stays due, unless the key was held by another run of the same job. */
+/**
+ * Removes a skipped run from the record. Its scheduled time still counts as not run, unless the key was held by another run of the same
+ * job.
+ */
 function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const runs = job.runs.filter(({ id }) => id !== run.id);
   const isServed = runs.some((other) => isAlive(other, now));

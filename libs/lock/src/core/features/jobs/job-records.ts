@@ -14,7 +14,8 @@ import { isStoredJob, type Clocks, type StoredJob } from './stored-job.js';
 const MAX_TRIES = 20;
 
 /**
- * The stored key is cut to this length, because a job can have thousands of keys. Only people read it, and the `id` tells records apart.
+ * A job's key is cut to this length in the job's record, because a job can have thousands of keys. Only people read that text, and the `id`
+ * tells records apart.
  */
 const MAX_SHOWN_KEY_LENGTH = 2_048;
 
@@ -28,12 +29,12 @@ export interface KeyRecords {
 }
 
 /**
- * The version of the stored format. A later release raises it only if this release would misread the new texts. Adding fields needs no new
- * version.
+ * The version of the JSON in which the records of jobs are stored. A later release raises it only if this release would misread the new
+ * JSON. Adding fields needs no new version.
  */
 const FORMAT = 1;
 
-/** The text of a key in the store, as JSON. */
+/** The JSON document that the store has for one key, with the records of all jobs that use the key. */
 interface KeyText extends Omit<KeyRecords, 'now'> {
   readonly format: number;
   readonly id: string;
@@ -80,8 +81,8 @@ async function changeText(
 }
 
 /**
- * Parses a stored text. Records that have expired or can't be read are left out, so the next write deletes them. A text in a later format
- * yields no records.
+ * Parses the stored JSON with the job records of one key. Records that have expired or can't be read are left out, so the next write
+ * deletes them. JSON that a later release has written in a newer format yields no records.
  */
 function parse({ text, now: store }: StoredText): KeyText & KeyRecords {
   const now = { own: Date.now(), store };

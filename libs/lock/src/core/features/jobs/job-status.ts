@@ -6,15 +6,18 @@ import type { JobRecord, JobRun, JobStatus } from '../../../contracts/job-record
 import { dueOf, isAlive, type Clocks, type StoredJob, type StoredRun } from './stored-job.js';
 import { MAX_CLOCK_ERROR_MS, type Due } from './tick.js';
 
-/** A tick counts as overdue if it has no run after this time. A server retries its claim of a tick for the same time. */
+/**
+ * A job counts as overdue if it has no run this long after a scheduled time. For the same time, a server retries taking the lock for that
+ * scheduled time.
+ */
 export const OVERDUE_AFTER_MS = 60_000;
 
-/** The time from which a tick without a run counts as overdue. */
+/** The time from which a job counts as overdue, if the given scheduled time has had no run. */
 export function overdueAt(due: Due): number {
   return (due.isSlot ? due.tick.until : due.at) + OVERDUE_AFTER_MS;
 }
 
-/** The first tick that has not run yet. Null if there is none, or if the job was stopped before that tick. */
+/** The job's first scheduled time that has not run yet. Null if there is none, or if the job was stopped before that time. */
 function awaitedTick(job: StoredJob): Due | null {
   const due = dueOf(job);
   return due !== null && due.at <= (job.stoppedAt ?? Infinity) ? due : null;
@@ -41,7 +44,10 @@ function isOverdue(job: StoredJob, now: Clocks): boolean {
   return due !== null && serverTimeOf(job, now) > overdueAt(due);
 }
 
-/** Whether the record shows that a tick was missed, and so may be caught up. The option `catchUp` and the claim decide whether it is. */
+/**
+ * Whether the job's record shows that a scheduled time was missed, so that it may be run late. Whether it is run depends on the option
+ * `catchUp`, and on getting the lock for that time.
+ */
 export function isMissed(job: StoredJob, { tick, at }: Due): boolean {
   const due = awaitedTick(job);
   return due !== null && due.at <= at && job.stoppedAt === undefined && tick.at > job.usedUntil;

@@ -11,7 +11,10 @@ const MAX_PAUSE_MS = 30_000;
 
 const MAX_WAITING_SKIPS = 20;
 
-/** For each store, the writers whose last write has failed. Only the first of them logs a warning, so an outage causes one line. */
+/**
+ * For each store, the writers of job records whose last write has failed. Only the first of them logs a warning, so an outage causes one
+ * line.
+ */
 const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
 
 /**
@@ -19,7 +22,7 @@ const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
  * until a newer event replaces it. So only a few events are queued, however long the store is unavailable.
  */
 export class RecordWriter {
-  /** The events that are not written yet, by their topic (see `topicOf`), the oldest first. */
+  /** The job's events that are not written yet, the oldest first. Events that replace each other have the same map key: see `topicOf`. */
   private readonly waiting = new Map<string, JobEvent>();
   /** Resolves when the latest write has succeeded or failed. */
   private last: Promise<unknown> = Promise.resolve();
@@ -51,8 +54,8 @@ export class RecordWriter {
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    // The record may already show a skipped run as started, and only that run's own `skipped` event removes it. So these events don't
-    // replace each other, unless too many are queued.
+    // Each `skipped` event is queued under its own run's id, so that these events don't replace each other, unless too many are queued. The
+    // record may already show the skipped run as started, and only that run's own `skipped` event removes it.
     const topic =
       event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);

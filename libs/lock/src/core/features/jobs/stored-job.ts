@@ -4,7 +4,7 @@
  *     nest/schedules/job-recorder.ts   makes the events of one job in one process
  *       record-writer.ts               sends them in the background, until the store has them
  *         job-records.ts               reads and swaps the texts of a `JobStore`, also for `LockService.jobs()`
- *           job-events.ts              what a record becomes after an event
+ *           job-record-reducer.ts      what a record becomes after an event
  *           job-status.ts              what a record means
  *
  * - **A key has one text**, with one entry per job. A job is identified by its schedule, or else by its method's name. So a job keeps its
@@ -25,13 +25,16 @@ export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> 
   readonly tick: number;
   readonly startedAt: number;
   readonly endedAt?: number;
-  /** The next tick after the run's last heartbeat. Null if the schedule has no further tick, and absent for a run started by `fireTick`. */
+  /**
+   * The job's next scheduled time after the run's last heartbeat. Null if the schedule has no further time, and absent for a run that a
+   * test has started with `fireTick`.
+   */
   readonly next?: Due | null;
   /** For a running run: the time at which it counts as interrupted unless it writes again, by the store's clock. */
   readonly aliveUntil?: number;
   /**
-   * If the run is still going at this time, its job counts as overdue. Absent with `holdAtMost` or without a next tick, and optional in the
-   * stored format.
+   * If the run is still going at this time, its job counts as overdue. Absent if the job has `holdAtMost`, or no next scheduled time. A
+   * stored record may also lack the field.
    */
   readonly overdueAt?: number;
 }
@@ -46,11 +49,14 @@ export interface JobName {
 export interface StoredJob extends JobName {
   /** Since when the job has had this schedule. */
   readonly since: number;
-  /** The first tick that has not run yet, or null if there is none. The `next` of a run may be later, so read it through {@link dueOf}. */
+  /**
+   * The job's first scheduled time that has not run yet, or null if there is none. The `next` of a run may be later, so read this through
+   * {@link dueOf}.
+   */
   readonly due: Due | null;
-  /** Ticks up to this time are never caught up. */
+  /** Scheduled times up to this one are never run late by the option `catchUp`. */
   readonly usedUntil: number;
-  /** The newest run that has ended, and the active runs, in the order of their ticks. */
+  /** The newest run that has ended, and the active runs, in the order of their scheduled times. */
   readonly runs: readonly StoredRun[];
   readonly lastSuccess?: StoredRun;
   readonly stoppedAt?: number;
@@ -76,13 +82,13 @@ export function isAlive({ outcome, aliveUntil = 0 }: StoredRun, now: Clocks): bo
   return outcome === 'running' && aliveUntil > now.store;
 }
 
-/** The later of two ticks. Null means that the schedule has ended, so it is later than every tick. */
+/** The later of two scheduled times. Null means that the schedule has ended, so it is later than every time. */
 export function laterOf(one: Due | null, other: Due | null | undefined): Due | null {
   if (other === undefined) return one;
   return one === null || other === null ? null : other.at > one.at ? other : one;
 }
 
-/** The first tick of a job that has not run yet. Null if the schedule has no further tick. */
+/** The first scheduled time of a job that has not run yet. Null if the schedule has no further time. */
 export function dueOf({ due, runs }: Pick<StoredJob, 'due' | 'runs'>): Due | null {
   return runs.reduce((latest, { next }) => laterOf(latest, next), due);
 }

@@ -3,27 +3,37 @@ import { hash } from 'node:crypto';
 import { MAX_KEY_BYTES } from '../../../contracts/keys/lock-key.js';
 import { HELD_AT_LEAST, type LockStrategy } from '../../../contracts/lock-strategy.js';
 
-/** One scheduled time of a job, which is the same on all servers. Both fields are milliseconds since 1970, and part of the claim's key. */
+/**
+ * One scheduled time of a job, which is the same on all servers. Both fields are milliseconds since 1970. They are part of the key that a
+ * server locks so that no other server runs this time ({@link claimKey}).
+ */
 export interface Tick {
   readonly at: number;
   /** When the scheduler fires next. The same as `at` for a job that runs once. */
   readonly until: number;
 }
 
-/** A tick, and the time at which this server fires it. For a cron job, that time is `tick.at`. */
+/** A scheduled time of a job (`tick`), and the moment at which this server fires it (`at`). For a cron job, that moment is `tick.at`. */
 export interface Due {
   readonly at: number;
   readonly tick: Tick;
-  /** True for `@Interval`, whose tick is a time slot. Another server may fire the same tick at any other time until `tick.until`. */
+  /**
+   * True for `@Interval`, where each run has a time slot instead of an exact time. Another server may fire the same run at any other moment
+   * until `tick.until`.
+   */
   readonly isSlot?: boolean;
 }
 
-/** The largest error of a server's clock that is tolerated. A tick stays claimed for this long after the next tick is due. */
+/**
+ * The largest error of a server's clock that is tolerated. The lock that marks a job's scheduled time as taken lasts this long beyond the
+ * next scheduled time, so that a server with a slow clock doesn't run it again.
+ */
 export const MAX_CLOCK_ERROR_MS = 600_000;
 
 /**
- * The key that a server locks to claim a tick, so that no other server runs it. Processes of all releases must agree on this format.
- * `until` tells apart an hourly and a daily job with the same key. If the result would be too long, the job's key is replaced by its hash.
+ * The key that a server locks to claim one scheduled time of a job, so that no other server runs it. Processes of all releases must agree
+ * on this format. `until` tells apart an hourly and a daily job with the same key. If the result would be too long, the job's key is
+ * replaced by its hash.
  */
 export function claimKey({ at, until }: Tick, key: string): string {
   const whole = `@tick:${at}-${until}:${key}`;
@@ -32,8 +42,8 @@ export function claimKey({ at, until }: Tick, key: string): string {
 }
 
 /**
- * Whether a process has completed its claim of a tick. A busy claim key doesn't prove that, because the key can also be busy after a
- * request whose response was lost, or during a grace period.
+ * Whether some process has really taken one scheduled time of a job, by locking its {@link claimKey}. That this key is busy doesn't prove
+ * it, because the key can also be busy after a request whose response was lost, or in the grace period after a restart of the store.
  */
 export async function isClaimed(strategy: LockStrategy, key: string, tick: Tick): Promise<boolean> {
   const claim = await strategy.inspect?.(claimKey(tick, key));
