@@ -156,7 +156,11 @@ export class UsageError extends Error {}
 const DEFAULT_TIMEOUT = 5_000;
 const MAX_TIMEOUT = 600_000;
 
-/** @throws {UsageError} */
+/**
+ * Parses the CLI's arguments into the command to run.
+ *
+ * @throws {UsageError} the arguments are invalid.
+ */
 export function readCommandLine(
   args: readonly string[],
   environment: NodeJS.ProcessEnv,

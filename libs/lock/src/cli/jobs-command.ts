@@ -27,7 +27,10 @@ export function runJobsCommand(command: JobCommand, io: CommandIo): Promise<Exit
 }
 
 class JobsCommand {
-  /** The CLI doesn't know the application's names of strategies, so every record shows `default`. */
+  /**
+   * Presents the CLI's one store as a set of strategies, for reading job records. The CLI doesn't know what the application calls that
+   * strategy, so every record shows the name `default`.
+   */
   private readonly strategies = { names: ['default'], get: () => this.store.strategy };
 
   constructor(

@@ -47,8 +47,8 @@ export function formatLockList(
     ]);
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
-  // The last line says "and 5 more without waiters" only if that is certain. Locks with waiters are sorted first, so it is certain once the
-  // filter above has dropped a lock, unless the list is incomplete.
+  // The summary of the hidden locks says "without waiters" only if that is certain. Locks with waiters are sorted first. So if the filter
+  // above has dropped a lock and the list is complete, no hidden lock has waiters.
   const kind = listed.length < locks.length && !isPartial ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));

@@ -29,8 +29,10 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { sql, table, driver } = lockTableAt(address, 'The command');
   const connection = new SerialConnection(driver, timeout);
   /**
-   * The result of the last query on the lock table of `typeormLock()`: the table is missing, it may not be read (`schema`), or it does or
-   * doesn't have notices, which are rows that report long-held or long-awaited locks.
+   * What the last query found in the lock table of `typeormLock()`:
+   * - `no table`: the table is missing.
+   * - `schema`: the table may not be read.
+   * - `notices` or `no notices`: whether it has rows that report long-held or long-awaited locks.
    */
   let lockTable: 'no table' | 'schema' | 'no notices' | 'notices' = 'no table';
   const query: PurgedDatabase['query'] = async (statement) => {
@@ -50,17 +52,17 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   };
   const notices = new NoticeTable(() => ({ sql, table, query }));
   /**
-   * Whether the CLI ignores that the lease table of `sqlLock()` is missing or forbidden, because the table of `typeormLock()` could be
-   * read. A forbidden lease table may contain locks, and an empty list would mislead. So that error is ignored only if `typeormLock()` has
-   * locks to show.
+   * Whether the CLI may ignore an error about the table of `sqlLock()`, because the application seems to use `typeormLock()` instead.
+   * - A missing table is ignored if the table of `typeormLock()` could be read.
+   * - A forbidden table is ignored only if `typeormLock()` has locks to show. It may contain locks, so an empty list would mislead.
    */
   const isForgiven = (error: Error): boolean =>
     isTableError(error) &&
     (lockTable === 'notices' ||
       (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
   /**
-   * Returns the response from the lease table of `sqlLock()`, or `none` if that table is unusable and the error can be ignored. Query the
-   * table of `typeormLock()` first, because `isForgiven` depends on that result.
+   * Awaits a query on the table of `sqlLock()`. Returns the fallback `none` if that table is unusable and `isForgiven` allows ignoring
+   * that. Query the table of `typeormLock()` first, because `isForgiven` depends on the result.
    */
   const orElse = async <Result>(response: Promise<Result> | undefined, none: Result): Promise<Result> =>
     (await response?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;

@@ -5,7 +5,11 @@ import type { Command } from './argument-parser.js';
 /** The store did not respond in time, or can't be used. */
 export class UnreachableError extends Error {}
 
-/** @throws {UnreachableError} the store did not respond within `--timeout`. */
+/**
+ * Awaits a store's response, but no longer than the CLI's `--timeout`.
+ *
+ * @throws {UnreachableError} the store did not respond in time.
+ */
 export async function withStoreTimeout<T>(
   response: Promise<T>,
   { timeout, address: { hosts } }: Pick<Command, 'timeout' | 'address'>,
@@ -36,7 +40,11 @@ const HINTS: readonly (readonly [RegExp, string])[] = [
   ],
 ];
 
-/** @param name - the name of the store, with which the message begins, such as `Redis` */
+/**
+ * Creates the error that the CLI prints if it can't use a store, with hints at the flags that may help.
+ *
+ * @param name - the name of the store, with which the message begins, such as `Redis`
+ */
 export function unusableStoreError(
   name: string,
   hosts: string,

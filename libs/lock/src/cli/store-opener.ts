@@ -42,7 +42,11 @@ async function storeOf({ address, timeout }: Access, { environment }: CommandIo)
   }
 }
 
-/** @throws {UnreachableError} the store could not be queried, or did not respond in time. */
+/**
+ * Awaits a store's response, and turns a failure into an error that the CLI can print.
+ *
+ * @throws {UnreachableError} the store could not be queried, or did not respond in time.
+ */
 export async function awaitStoreResponse<T>(
   response: Promise<T>,
   command: Access,
@@ -57,8 +61,8 @@ export async function awaitStoreResponse<T>(
     // in vain.
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
     const advice = error instanceof LockConfigurationError && factory === undefined ? limitation : undefined;
-    // Says first that neither strategy has a usable table here. The library's message only advises creating the table of `sqlLock()`, which
-    // wouldn't help a user whose application locks with another strategy.
+    // If the table is missing or unusable, the message first says that this is so for both SQL strategies. The library's own message only
+    // advises creating the table of `sqlLock()`, which wouldn't help a user of another strategy.
     const scope =
       factory !== undefined && isTableError(error)
         ? `it has no usable table of sqlLock() or typeormLock(). `

@@ -18,43 +18,60 @@ export interface DataLayer<Tx extends object = object> {
    */
   transaction<T>(work: (tx: Tx) => Promise<T>, options: BeginOptions): Promise<T>;
   /**
-   * Sends a statement of the library as it is: in a transaction, or else outside every transaction. It has no parameters. Resolves
-   * to the rows, to `{ rows }` or to `[rows, …]`. An error must be the driver's, or have that as its `cause`.
+   * Sends one of the library's own SQL statements unchanged, without parameters. It runs in the transaction `tx`, or outside every
+   * transaction if `tx` is absent. Resolve to the rows, to `{ rows }` or to `[rows, …]`. Reject with the driver's error, or with an error
+   * that has it as `cause`.
    */
   query(sql: string, tx?: Tx): Promise<unknown>;
-  /** Runs a locked method, so that its queries and those of all that it starts use this handle. Nested calls come here, too. */
+  /**
+   * Runs a locked method so that its queries use the transaction `tx`, for example with `AsyncLocalStorage.run(tx, method)`. That must
+   * include the queries of all code that the method starts. Also called for nested locked calls.
+   */
   enter<T>(tx: Tx, method: () => Promise<T>): Promise<T>;
-  /** Runs work at once, so that its queries use no transaction. */
+  /** Calls `work` synchronously, outside the current transaction, so that its queries use no transaction. The opposite of `enter`. */
   leave<T>(work: () => T): T;
   /**
-   * Returns a handle whose queries pass the gate: the same object or a new one. Without this, or if it returns undefined, the library
-   * can't see the queries. Then methods must await them all, and run none beside a nested call.
+   * Lets the library intercept the queries of a transaction. Return `tx`, or a wrapper of it, changed to send each query through
+   * `gate.query()`.
+   *
+   * Without this method, or if it returns undefined, the library can't see the queries. Locked methods must then await every query, and
+   * send none while a nested locked call runs.
    */
   route?(tx: Tx, gate: QueryGate<Tx>): Tx | undefined;
-  /** Runs the callback in a savepoint of the client. Only for a client that can't work with savepoints that it has not made. */
+  /**
+   * Runs the callback in a savepoint that the database client creates. Implement this only if the client breaks when the library sends
+   * SAVEPOINT itself.
+   */
   savepoint?(tx: Tx, callback: (inner: Tx) => Promise<unknown>): PromiseLike<unknown>;
   /**
-   * Ends the connection of a transaction, so that its pool drops it. Called if a ROLLBACK that passes the gate meets the `query_timeout`
-   * of `pg`, and the transaction has a lock or was begun inside one. Only for a client that would use that connection again.
+   * Closes the connection of a transaction whose ROLLBACK has hit the `query_timeout` of `pg`, so that the pool doesn't reuse it. Implement
+   * this only if the client would reuse such a connection.
+   *
+   * The library calls it only for a ROLLBACK that was sent through the {@link QueryGate}, in a transaction that has a lock or was begun
+   * inside a lock.
    */
   discard?(tx: Tx): Promise<void> | void;
-  /** Runs a whole call with `transaction: true`, from before its transaction or savepoint until after it. For an ORM with an identity map. */
+  /**
+   * A hook around each call with `transaction: true`. It starts before the call's transaction or savepoint begins, and ends after it. Use
+   * it if the ORM caches entities in an identity map.
+   */
   aroundCall?<T>(call: () => Promise<T>): Promise<T>;
   /**
-   * Runs inside {@link DataLayer.enter}, just before the locked method. Read cached rows again here, because a nested call may still
-   * wait for its key when `enter` begins.
+   * A hook that runs inside {@link DataLayer.enter}, just before the locked method. Reload the ORM's cached rows here. `enter` is too early
+   * for that, because a nested call may not have its lock yet.
    */
   beforeMethod?(): Promise<void>;
   /**
-   * The handle that the ORM gives the running code, if there is one. With {@link DataLayer.watch}, a lock there lasts until that
-   * transaction ends. So does the lock of a method that gets a handle as an argument.
+   * Returns the ORM's transaction in which the calling code runs, or which is among `args`. Undefined if there is none. If the layer also
+   * has {@link DataLayer.watch}, a lock that is taken in that transaction is kept until the transaction ends.
    *
-   * @param args - the arguments of a locked method that is about to begin, and else empty
+   * @param args - the arguments of the locked method that is about to begin, or an empty array
    */
   current?(args: readonly unknown[]): Tx | undefined;
   /**
-   * Called once, to report the transactions that the application begins itself. It needs `current`, and a `route` that returns the
-   * same object. Every COMMIT and ROLLBACK must then pass the gate.
+   * Called once. From then on, report to `observer` each transaction that the application begins itself. The layer must also implement
+   * `current`, and a `route` that returns the same object that it gets. Every COMMIT and ROLLBACK must be sent through the `gate` that
+   * `route` receives.
    */
   watch?(observer: TransactionObserver<Tx>): void;
   readonly traits?: DataLayerTraits;
@@ -66,56 +83,72 @@ export interface DataLayer<Tx extends object = object> {
  * @publicApi
  */
 export interface BeginOptions {
-  /** Whether it must have the isolation level READ COMMITTED. Otherwise it has the client's default. */
+  /** Whether the transaction must have the isolation level READ COMMITTED. If false, use the client's default level. */
   readonly isReadCommitted: boolean;
-  /** Milliseconds that the call waits for it. The library enforces this. It matters only to a client with a shorter limit of its own. */
+  /**
+   * Milliseconds that the locked call may wait for the transaction to begin. The library enforces this limit itself. Use the value only if
+   * the database client would give up sooner.
+   */
   readonly waitTime: number;
 }
 
 /**
- * Peculiarities of a client. Most clients need none.
+ * Settings that tell the library about special behavior of a {@link DataLayer}'s database client. Most clients need none.
  *
  * @publicApi
  */
 export interface DataLayerTraits {
-  /** Whether it talks to MySQL or MariaDB. Needed with `watch`, because those transactions may begin before the library has asked. */
+  /**
+   * Whether the database is MySQL or MariaDB. A layer with `watch` must set this, because the application may begin a transaction before
+   * the library has detected the database.
+   */
   readonly isMysql?: boolean;
-  /** The most connections of its pool, for the error of waiters that fill it. */
+  /** The size of the client's connection pool. It is used for the error that says that calls waiting for a lock have filled the pool. */
   readonly poolSize?: number | undefined;
-  /** Whether it can't send the text that the gate gives it. Then the gate refuses a query that it would rewrite. */
+  /**
+   * Set this if the database client can only send a query's original SQL. The library rewrites some queries, and then rejects those
+   * instead.
+   */
   readonly ignoresGivenText?: boolean;
   /** Whether the queries of a transaction must run one at a time even without a lock. */
   readonly needsOrder?: boolean;
-  /** Whether a handle rejects queries after the end of its transaction. Then late work without a lock gets that error. */
+  /**
+   * Set this if the database client itself rejects a query on a transaction that has ended. If that transaction had no lock, the library
+   * then leaves a late query to the client, so it gets the client's error.
+   */
   readonly refusesAfterEnd?: boolean;
 }
 
 /**
- * What a {@link DataLayer} tells the library of the application's own transactions.
+ * The callbacks through which a {@link DataLayer} tells the library about transactions that the application begins itself.
  *
  * @publicApi
  */
 export interface TransactionObserver<Tx> {
-  /** Call it before such a transaction begins. Throws inside a call with `transaction: true`, whose rollback would not undo it. */
+  /**
+   * Call this before the application begins a transaction of its own. It throws inside a locked call with `transaction: true`, because that
+   * call's rollback would not undo the separate transaction.
+   */
   beforeBegin(): void;
   /**
-   * Call it after the begin, before the first query. It routes the handle. It ignores one that the library knows already.
+   * Call this after a transaction has begun, before its first query. The library passes `tx` to the layer's `route`, to intercept its
+   * queries. A transaction that the library already knows is ignored.
    *
-   * @param isolation - the name of its isolation level, unless that is the database's default
+   * @param isolation - the name of the transaction's isolation level, unless that is the database's default
    */
   begun(tx: Tx, isolation?: string): void;
   /**
-   * For an ORM that doesn't pass its transaction on by itself: the handle that a query without one must use. That is the one of a
-   * locked call around the running code.
+   * Returns the transaction in which to run a query that names none: the transaction of the enclosing locked call. Use this if the ORM
+   * doesn't pass transactions on by itself.
    *
-   * @param around - the handle whose callback is running. It is the answer once it has a lock, because a query beside it could wait
-   *   for the rows of its own caller.
+   * @param around - the application's transaction whose callback is running. It is returned once a lock was taken in it, because a query on
+   *   another connection could wait for rows that this transaction has locked.
    */
   joined(around?: Tx): Tx | undefined;
 }
 
 /**
- * What an operation does, for a client that knows this without showing SQL. The names are those of tables or models.
+ * The tables or models that an operation reads and writes. A database client that doesn't expose its SQL reports this instead.
  *
  * @publicApi
  */
@@ -132,51 +165,61 @@ export interface Effects {
 export type Statement = string | Effects;
 
 /**
- * Decides when and where each query of one handle runs, and whether it may run at all. The gate passes handles as the client has made
- * them, before `route`.
+ * The library's interceptor for the queries of one transaction or savepoint. It decides whether each query may run, when, and on which
+ * connection. Its callbacks get the client's original transaction objects, not the wrappers that `DataLayer.route` has returned.
  *
  * @publicApi
  */
 export interface QueryGate<Tx> {
   /**
-   * Runs a query when the connection is free, or rejects if it is refused.
+   * Runs a query once the transaction's connection is free, by calling `inside` or `outside`. Rejects if the library refuses the query.
    *
-   * @param inside - sends the query in the transaction, with the text that it gets. For {@link Effects}, that text is empty. If a
-   *   client keeps state per handle, it sends the query through `newest`, where that is given: the handle of the newest savepoint.
-   *   The text may differ from the application's, because the library rewrites some queries.
-   * @param outside - sends the original query after the end of the transaction, so never through its handle: through `readOnly` if that
-   *   is given, else through the pool. After a rollback, `readOnly` is a read-only transaction, which keeps the query from writing.
+   * @param inside - sends the query in the transaction. Send the `sql` that it gets, because the library rewrites some queries. That `sql`
+   *   is empty if `statement` is an {@link Effects}. `newest`, if given, is the client's object for the newest savepoint. Send the query
+   *   through it if the client keeps state per savepoint.
+   * @param outside - sends the original query if the transaction has ended. Send it through `readOnly` if that is given, or else through
+   *   the pool, and never through the ended transaction. After a rollback, `readOnly` is a read-only transaction that keeps the query from
+   *   writing.
    */
   query<T>(
     statement: Statement,
     inside: (sql: string, newest?: Tx) => Promise<T>,
     outside: (readOnly?: Tx) => Promise<T>,
   ): Promise<T>;
-  /** Resolves to the text to send for a statement that can't wait for the connection, such as a stream. Rejects if it is refused. */
+  /**
+   * Use this instead of `query` for a statement that can't be queued until the connection is free, such as a stream. Resolves to the SQL to
+   * send, which the library may have rewritten. Rejects if the library refuses the statement.
+   */
   admit(sql: string): Promise<string>;
   /** Runs a nested transaction in a savepoint, when the connection is free. */
   nested<T>(transaction: NestedTransaction<Tx, T>): Promise<T>;
   /**
-   * With `watch`: waits for the work that has begun in the transaction, and rejects if it must be rolled back instead. A COMMIT that
-   * passes the gate does this, too. Call it earlier if the ORM refuses queries from the start of its own `commit()` on.
+   * Prepares the commit of a transaction that the application has begun (see `DataLayer.watch`). Waits for the work that still runs in the
+   * transaction, and rejects if the transaction must be rolled back instead.
+   *
+   * A COMMIT that is sent through `query` does this automatically. Call it yourself before the ORM's `commit()` if the ORM rejects queries
+   * as soon as `commit()` starts.
    */
   beforeCommit(): Promise<void>;
 }
 
 /**
- * A nested transaction that the application asks a handle for.
+ * Describes a transaction that the application begins inside another one, as with `tx.transaction(…)`, for {@link QueryGate.nested}.
  *
  * @publicApi
  */
 export interface NestedTransaction<Tx, T> {
-  /** The handle that was asked. */
+  /** The outer transaction, on which the application has requested the nested one. */
   readonly tx: Tx;
-  /** Runs the client's own nested transaction of a handle around the callback. */
+  /** Begins a nested transaction in `tx` with the database client's own API, and runs the callback in it. */
   readonly begin: (tx: Tx, callback: (inner: Tx) => Promise<unknown>) => PromiseLike<unknown>;
-  /** Routes the new handle through its gate, and runs the application's work. */
+  /** Runs the application's callback in the nested transaction `inner`. It must first make the queries of `inner` go through `gate`. */
   readonly work: (inner: Tx, gate: QueryGate<Tx>) => Promise<T>;
-  /** Runs it as a transaction of the client itself, because the one around it was committed. */
+  /** Runs the application's callback in a new top-level transaction instead. Called if the outer transaction has already been committed. */
   readonly outside: () => Promise<T>;
-  /** Whether the application ends it by hand, so that the library can't tell its code from the code around it. */
+  /**
+   * Whether the application calls commit or rollback itself, instead of passing a callback. The library then can't tell which code belongs
+   * to the nested transaction.
+   */
   readonly isManual?: boolean;
 }

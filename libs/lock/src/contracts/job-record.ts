@@ -1,24 +1,29 @@
 /**
- * What the store remembers of a job with `oncePerTick`.
+ * The stored status and last runs of a scheduled job with `oncePerTick`, which runs on only one server at each scheduled time.
  *
  * @publicApi
  */
 export interface JobRecord {
   /** The job's key. Several keys are sorted, with spaces between them. */
   readonly key: string;
-  /** The method: `Settlement.settle`. */
+  /** The job's class and method, such as `Settlement.settle`. */
   readonly label: string;
   /** The name of the strategy whose store has the record. */
   readonly strategy: string;
-  /** For people: `0 2 * * * (Asia/Seoul)`, or `every 5000 ms`. It tells apart the jobs of one key. */
+  /**
+   * The job's schedule as readable text, such as `0 2 * * * (Asia/Seoul)` or `every 5000 ms`. Jobs that share a key differ by this text.
+   */
   readonly schedule: string;
   readonly status: JobStatus;
-  /** Absent before the first run. */
+  /** The job's most recent run. Absent before the first run. */
   readonly lastRun?: JobRun;
   readonly lastSuccess?: JobRun;
-  /** The run that makes the status `failed` or `interrupted`. It is `lastRun` until the next run begins. */
+  /** The run because of which `status` is `failed` or `interrupted`. It equals `lastRun` until the next run begins. */
   readonly failedRun?: JobRun;
-  /** It stays in the past until a tick runs. Absent if the job is stopped, or has no further tick. */
+  /**
+   * When the job's next run is due. If that run is missed, this time stays in the past until the job runs again. Absent if the job is
+   * stopped, or has no further scheduled time.
+   */
   readonly nextDueAt?: Date;
   /** Whether the application has stopped or disabled the job. */
   readonly isStopped: boolean;
@@ -51,26 +56,32 @@ export type JobStatus = 'failed' | 'interrupted' | 'overdue' | 'fine';
 
 /** One run of a job. Times are by the clock of its server. */
 export interface JobRun {
-  /** The cron's scheduled instant, or the start of the interval's slot. */
+  /**
+   * The time for which this run was scheduled. For `@Interval`, time is divided into slots as long as the interval, and this is the slot's
+   * start.
+   */
   readonly tick: Date;
   readonly server: { readonly host: string; readonly pid: number };
   readonly startedAt: Date;
-  /** Absent while it runs, and if its server died. */
+  /** When the run ended. Absent while it is still running, and if its server died. */
   readonly endedAt?: Date;
   readonly outcome: JobOutcome;
-  /** What it threw. The message is not kept, because it may hold users' data. Neither is a code that looks like data. */
+  /**
+   * The class and code of the error that the run threw. The message is not stored, because it may contain users' data. A code that looks
+   * like such data is left out too.
+   */
   readonly error?: { readonly class: string; readonly code?: string | number };
 }
 
-/** `interrupted`: its server died, or lost the lock. */
+/** The state of one run of a scheduled job. `interrupted` means that its server died or lost the lock. */
 export type JobOutcome = 'running' | 'succeeded' | 'failed' | 'interrupted';
 
 /** The options of `LockService.jobs`. */
 export interface JobListOptions {
   /**
-   * The name of a strategy.
+   * Includes only the jobs of the strategy with this name.
    *
-   * @defaultValue all that keep records
+   * @defaultValue all strategies that keep job records
    */
   readonly strategy?: string;
 }
@@ -78,12 +89,12 @@ export interface JobListOptions {
 /** The options of `LockService.forgetJob`. */
 export interface ForgetJobOptions extends JobListOptions {
   /**
-   * The method, if several jobs share the key: `Settlement.settle`.
+   * The method whose job record is deleted, such as `Settlement.settle`. Use it if several jobs share the key.
    *
    * @defaultValue all jobs of the key
    */
   readonly label?: string;
 }
 
-/** A job with `oncePerTick`, as far as the application that declares it knows it without reading the job's record. */
+/** A scheduled job with `oncePerTick` that this application declares. It has only the fields that are known without reading the store. */
 export type OwnJob = Pick<JobRecord, 'key' | 'label' | 'strategy' | 'schedule'>;

@@ -1,9 +1,12 @@
 /** The errors of the library, and the parts of their messages that several files share. */
 import { maskSecrets, maskSettings, withoutSecrets } from '../utils/secrets.js';
 
-/** The call that failed, in every {@link LockError}. */
+/** The details that every {@link LockError} carries about the call that failed. */
 export interface LockErrorContext {
-  /** The resolved key, for example `stock:42`. Absent where no key was made yet. One that is refused as too long or unprintable is cut and escaped. */
+  /**
+   * The lock's key, such as `stock:42`. Absent if the call failed before its key was built. A key that was rejected as too long or
+   * unprintable is shortened and escaped.
+   */
   readonly key?: string;
   /** The name of the strategy, as given in `forRoot`. */
   readonly strategy?: string;
@@ -61,7 +64,7 @@ export interface LockBusyDetails extends LockErrorContext {
   readonly waited: number;
   /** How many calls waited when this one gave up, where the strategy knows it. */
   readonly queueLength?: number;
-  /** The holder, where the strategy knows it. */
+  /** A description of the call that holds the lock, if the strategy knows it. */
   readonly holder?: string;
   /** Milliseconds for which the lock stays closed, because its store lost data and an earlier holder may still be running. */
   readonly remainingGracePeriod?: number;
@@ -78,11 +81,14 @@ export class LockBusyError extends LockError {
   readonly waited: number;
   /** About how many calls waited, where the strategy knows it. The call itself may be counted. */
   readonly queueLength: number | undefined;
-  /** The holder in the words of the strategy, where it knows it. */
+  /** A description of the call that holds the lock, such as `process 4711 on web-1`, if the strategy knows it. */
   readonly holder: string | undefined;
   /** @internal Present if no call is known to hold the lock, but the store keeps it closed after a restart. */
   declare readonly isGracePeriod?: true;
-  /** @internal The milliseconds for which the lock stays closed in that grace period. Not enumerable, so that the error's JSON lacks it. */
+  /**
+   * @internal Milliseconds for which the store still grants the lock to nobody, because it has restarted and an earlier holder may still be
+   * running. Not enumerable, so it stays out of the error's JSON.
+   */
   declare readonly remainingGracePeriod?: number;
 
   constructor(details: LockBusyDetails) {
@@ -110,7 +116,7 @@ export class LockBusyError extends LockError {
   }
 }
 
-/** The cure for a wait that was too short. */
+/** The advice in error messages for a call whose `waitTime` was too short. */
 export const RAISE_WAIT_TIME = "raise waitTime, as in @DistributedLock(key, { waitTime: '30s' })";
 
 const USUAL_ADVICE =
@@ -119,7 +125,7 @@ const USUAL_ADVICE =
 
 const GRACE_ADVICE = `No new call gets the lock until this grace period ends by itself. Try again later, or ${RAISE_WAIT_TIME}.`;
 
-/** The cure for calls that take their keys in opposite orders. */
+/** The advice in error messages for nested calls that lock the same keys in opposite orders, and so deadlock. */
 export const LOCK_ALL_KEYS_ADVICE = 'lock all keys in the outer call, as an array';
 
 /**
@@ -169,11 +175,11 @@ export class LockLostError extends LockError {
   override readonly code = 'LOCK_LOST';
   /** How the lock was lost. */
   readonly reason: string;
-  /** The result of the method, where it ran to its end without the lock. Not enumerable, so that no logger writes it. */
+  /** The method's return value, if it finished although the lock was lost. Not enumerable, so that loggers don't print it. */
   declare readonly result: unknown;
   /** Whether it is certain that the call's transaction was rolled back. */
   readonly isRolledBack: boolean;
-  /** What to do, where a plain retry is not the answer. The message has it in place of the advice on a retry. */
+  /** Advice on what to do if simply retrying the call won't help. In the error's message, it replaces the usual advice about retrying. */
   readonly remedy: string | undefined;
 
   constructor(
@@ -200,28 +206,31 @@ export class LockLostError extends LockError {
 /** The `reason` of a {@link LockLostError} after a forced release. The dashboard shows such a lock as released. */
 export const RELEASED_BY_FORCE = 'it was released by force';
 
-/** How the `reason` of a {@link LockLostError} begins if a query of the method has ended the transaction. */
+/** This text and the next are prefixes of `LockLostError.reason`. They mean that a query of the locked method has ended its transaction. */
 export const FAILED_QUERY = 'a query failed in its transaction';
 export const DEADLOCKED_QUERY = 'a deadlock ended its transaction';
 
-/** How the `reason` of a {@link LockLostError} begins if its transaction has ended in another way, while the lock may still be held. */
+/**
+ * This text and the next two are prefixes of `LockLostError.reason`. They mean that the call's transaction is unusable or has ended,
+ * although the lock itself may still be held.
+ */
 export const BROKEN_TRANSACTION = 'its transaction takes no more statements';
 export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
 export const ENDING_STATEMENT = 'a statement ended its transaction';
 
 /**
- * How the `reason` of a {@link LockLostError} begins if an option can prevent the loss. The core of `redisLock()` repeats the last two
- * texts.
+ * This text and the next two are prefixes of `LockLostError.reason`. For each of them, the error's message names the option to raise, such
+ * as `holdAtMost`. The code of `redisLock()` has its own copy of the next two texts.
  */
 export const HELD_TOO_LONG = 'it was held for holdAtMost';
 const NOT_RENEWED = 'it could not be renewed before its lease ended';
 const SHUTDOWN_TIMED_OUT = 'the application shut down and did not wait any longer';
 
-/** What is appended to the `reason` of a {@link LockLostError} if the error rejects a query that was sent after the loss. */
+/** A suffix of `LockLostError.reason`. It is added if the error rejects a query that the method sent after its lock was lost. */
 export const LATER_QUERY_REFUSED = 'A later query was refused';
 export const FIRST_WRITE_REFUSED = "The call's first write was refused";
 
-/** The cure for calls that a shutdown cuts off. */
+/** The advice in messages about calls that were cut off because the shutdown didn't wait for them any longer. */
 export const RAISE_SHUTDOWN_TIMEOUT =
   "To let such calls finish, raise shutdownTimeout in LockModule.forRoot(), as in { shutdownTimeout: '1m' }";
 
@@ -244,15 +253,19 @@ const ADD_TRANSACTION =
 const KEEP_LATER_QUERY =
   'Only if the later query must outlive the rollback, as a log entry must, send it in outsideLocks(() => …).';
 
-/** What the message of a {@link LockLostError} says after its reason: what is stored, then the usual cure, then the rare one. */
+/**
+ * Builds the advice at the end of a {@link LockLostError}'s message. It says whether the work may have been stored, and then what to do,
+ * with the most common fix first.
+ */
 function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | undefined): string {
-  // After a failed query, the method may want to record the failure. After a lost lock, it must not write at all.
+  // Suggests `outsideLocks()` for a rejected query only if an earlier query has failed, because the method may be trying to log that
+  // failure. If the lock itself was lost, the method must not write at all.
   const wayOut =
     isCausedByQuery(reason) && reason.includes(LATER_QUERY_REFUSED) ? ` ${KEEP_LATER_QUERY}` : '';
   const outcome = isRolledBack
     ? "The call's transaction was rolled back"
     : 'The work may be done, wholly or in part';
-  // After a rejected first write, the remedy itself says which work may be done, so the general sentence is left out.
+  // If the call's very first write was rejected, `remedy` already says which work may have been done. So `outcome` is left out.
   if (remedy !== undefined)
     return reason.endsWith(FIRST_WRITE_REFUSED) && !isRolledBack ? remedy : `${outcome}. ${remedy}${wayOut}`;
   const retry = isRolledBack
@@ -289,7 +302,7 @@ export class LockUnavailableError extends LockError {
 }
 
 /**
- * A key that can't be locked: a value is missing, is an object, or makes it too long.
+ * The call's lock key is invalid: a value in the key is missing, is an object, or makes the key too long.
  *
  * @publicApi
  */
@@ -311,7 +324,7 @@ export class LockConfigurationError extends LockError {
 }
 
 /**
- * The row that the key names does not exist.
+ * The key stands for an entity's row, as it can with `typeormLock()`, and that row doesn't exist.
  *
  * @publicApi
  */
@@ -329,7 +342,7 @@ export class StaleLockError extends LockError {
 }
 
 /**
- * A lease is used that is not held: it was released, or the method runs without its lock.
+ * Code has used a lease whose lock is not held. The lock was already released, or the method is running without its lock.
  *
  * @publicApi
  */
@@ -358,7 +371,7 @@ const CLASSES: Readonly<Record<LockErrorCode, unknown>> = {
   LOCK_SHUTDOWN: LockShutdownError,
 };
 
-/** The error of calls that wait, or begin, when the application shuts down. */
+/** Creates the error for a call that can't get its lock because the application is shutting down. */
 export function shutdownError(key: string, strategy: string): LockShutdownError {
   const message =
     `"${key}" can't be locked: the application is shutting down. Try again on another server, or after the restart. ` +

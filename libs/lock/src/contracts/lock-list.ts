@@ -1,15 +1,15 @@
 /** The result of `LockService.list()`: the locks that calls hold or wait for, with their troubles. */
 import type { LockHolder } from './lock-strategy.js';
 
-/** The most locks that {@link LockListOptions.limit} takes. */
+/** The highest value of {@link LockListOptions.limit}. */
 export const MAX_LISTED = 1_000;
 
-/** How many ended calls of one key template a process remembers. */
+/** How many finished calls a process keeps for the dashboard's history, per key template such as `stock:<id>`. */
 export const MAX_REMEMBERED_CALLS = 256;
 
 /** The options of `LockService.list`. */
 export interface LockListOptions {
-  /** Part of a key, method, server or trace id. */
+  /** Lists only the locks whose key, method, server or trace id contains this text. */
   readonly search?: string;
   /**
    * How many locks to list, 1000 at most. Those that calls wait for come first, the worst at the top.
@@ -18,9 +18,9 @@ export interface LockListOptions {
    */
   readonly limit?: number;
   /**
-   * The name of a strategy.
+   * Lists only the locks of the strategy with this name.
    *
-   * @defaultValue all of them
+   * @defaultValue all strategies
    */
   readonly strategy?: string;
 }
@@ -28,11 +28,11 @@ export interface LockListOptions {
 /** Locks that calls hold or wait for now. */
 export interface LockList {
   readonly locks: readonly ListedLock[];
-  /** How many were left out because of `limit`. */
+  /** How many locks were left out of `locks` because of the option `limit`. */
   readonly more: number;
-  /** Processes that answered. */
+  /** How many processes have reported their locks for this list. */
   readonly processes: number;
-  /** Which locks are missing, and why: a sentence for people. */
+  /** A sentence for the user that says which locks this list can't show, and why. */
   readonly limitation?: string;
 }
 
@@ -50,46 +50,51 @@ export interface ListedLock {
   readonly template?: string;
   readonly strategy: string;
   readonly trouble?: LockTrouble;
-  /** 'lost': whether it was released by force, and did not expire. */
+  /** Only for `trouble: 'lost'`: true if the lock was released by force, rather than having expired. */
   readonly isReleased?: boolean;
-  /** The call that has lost the lock lately, or whose lock was released. `holders` came after it. */
+  /** The call that has recently lost this lock, or had it released by force. The calls in `holders` got the lock after that. */
   readonly lostBy?: Pick<ListedHolder, 'label' | 'method' | 'process' | 'trace'> & {
-    /** Whether its method still runs, without the lock. */
+    /** Whether the method that has lost the lock is still running. */
     readonly isRunning: boolean;
   };
-  /** 'stuck behind': the lock that its holder waits for. */
+  /** Only for `trouble: 'stuck behind'`: the key of the other lock, for which this lock's holder is waiting. */
   readonly behind?: string;
   readonly holders: readonly ListedHolder[];
   /** How many calls wait. */
   readonly waiting: number;
-  /** Whether more calls may wait, because their process has not reported them. */
+  /** Whether `waiting` may be too low, because some process has not reported its waiting calls. */
   readonly isUndercounted?: boolean;
   /**
-   * Set if slow calls keep the connections of their process, and a call of this lock is one of them. `holders` counts the slow calls, and
-   * `calls` the others that wait or fail for that reason. With 0 `calls`, all connections are kept, but no call has needed one yet.
+   * Set if slow calls occupy all database connections of a process, and one of those calls holds or waits for this lock.
+   * - `holders`: the number of slow calls.
+   * - `calls`: the number of other calls that wait or fail for lack of a connection. It is 0 if none has needed one yet.
    */
   readonly starves?: {
     readonly holders: number;
     readonly calls: number;
-    /** That process, if its call waits for this lock. Otherwise it is the holder's process. */
+    /**
+     * The process that has run out of connections, if its slow call waits for this lock. Absent if it is the process of the lock's holder.
+     */
     readonly waitingOn?: ListedProcess;
   };
-  /** In the order of the queue, at most 100. */
+  /** The calls that wait for this lock, in the order of the queue. At most 100 are listed. */
   readonly waiters: readonly ListedWaiter[];
-  /** Locks per second, lately. 0 while its queue stands still. */
+  /** How many times per second this lock was taken recently. It is 0 while calls wait and none gets the lock. */
   readonly rate: number;
-  /** The 99th percentile of how long locks of its template are held. */
+  /**
+   * How long such a lock is usually held, in milliseconds: the 99th percentile of all keys with the same template, such as `stock:<id>`.
+   */
   readonly usualHold?: number;
 }
 
 type Blocked = Pick<ListedLock, 'key' | 'strategy' | 'behind'>;
 
-/** Whether the holder of a lock waits for the other lock. */
+/** Whether the holder of the first lock is waiting for the lock `other`. */
 export function isBehind({ behind, strategy }: Blocked, other: Blocked): boolean {
   return behind === other.key && strategy === other.strategy;
 }
 
-/** How many calls wait for a lock, or for another lock whose holder waits for it. */
+/** Counts the calls that a lock blocks: its own waiters, and the waiters of every lock whose holder is blocked by it. */
 export function waitingBehind<Lock extends Blocked & Pick<ListedLock, 'waiting'>>(
   lock: Lock,
   locks: readonly Lock[],
@@ -102,16 +107,16 @@ export function waitingBehind<Lock extends Blocked & Pick<ListedLock, 'waiting'>
   return [...counted].reduce((sum, { waiting }) => sum + waiting, 0);
 }
 
-/** Durations are milliseconds, by the clock of the process that reports them. */
+/** A call that holds a lock, in the result of `LockService.list()`. Durations are milliseconds, by the clock of the reporting process. */
 export interface ListedHolder extends Pick<LockHolder, 'limit' | 'shared'> {
-  /** The method: `CatalogImport.run`. Absent where its process doesn't answer. */
+  /** The method that holds the lock, such as `CatalogImport.run`. Absent if the holder's process doesn't respond. */
   readonly label?: string;
-  /** The method with `@Leader`, whose `label` is `LockService.lead`. */
+  /** If the holder is a method with `@Leader`, that method's name. `label` is just `LockService.lead` in that case. */
   readonly method?: string;
   readonly process: ListedProcess;
-  /** With OpenTelemetry. */
+  /** The id of the call's trace, if the application uses OpenTelemetry. */
   readonly trace?: string;
-  /** For how long it has held the lock. Absent where neither its process nor the store says so. */
+  /** Milliseconds for which the call has held the lock. Absent if neither its process nor the store reports that. */
   readonly held?: number;
   /** Milliseconds until the lock expires unless it is renewed, where the store knows them. */
   readonly remaining?: number;
@@ -120,23 +125,26 @@ export interface ListedHolder extends Pick<LockHolder, 'limit' | 'shared'> {
 
 export interface ListedWaiter extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly label?: string;
-  /** The method with `@Leader`, whose `label` is `LockService.lead`. */
+  /** If the waiter is a method with `@Leader`, that method's name. `label` is just `LockService.lead` in that case. */
   readonly method?: string;
   readonly process: ListedProcess;
   readonly waited: number;
   readonly trace?: string;
-  /** Locks that it holds meanwhile, and how many calls wait for them. */
+  /** The other locks that this call holds while it waits, each with the number of calls that wait for it. */
   readonly holds: readonly { readonly key: string; readonly waiting: number }[];
 }
 
 export interface ListedProcess {
   readonly host: string;
-  /** 0 where the store doesn't name the process. */
+  /** The process id, or 0 if the store doesn't say which process it is. */
   readonly pid: number;
-  /** For people, where its host may have other processes: `vm (4711)`. */
+  /** A display name of host and process id, such as `vm (4711)`. Set if the host may run several processes. */
   readonly name?: string;
-  /** False for a process that the store lists as holder or waiter, and that doesn't answer. */
+  /** False if the store lists this process as a holder or waiter, but the process doesn't respond when asked for its locks. */
   readonly answers: boolean;
-  /** False where processes can't ask each other. Then only the store tells of it, and `answers` is true. */
+  /**
+   * False if this process could not be asked for its locks, because the strategy has no messaging between processes. Its data then comes
+   * from the store alone, and `answers` is always true.
+   */
   readonly isAsked?: boolean;
 }

@@ -1,9 +1,13 @@
 /**
- * With a SQL store, processes can't ask each other what they hold. So each process posts **notices** about its troubled locks in the store,
- * and reads the notices of the others for the dashboard. `observe/watch/trouble-notices.ts` describes the content of a notice.
+ * Shares **notices** between processes. A notice is a process's report of a lock in trouble, such as a stuck one. With a SQL store,
+ * processes can't message each other. So each one writes its notices to the store, and reads those of the others for the dashboard.
+ * `observe/watch/trouble-notices.ts` describes their content.
  */
 export interface LockNotices {
-  /** From now on, posts the notices that `current` returns, every two seconds. While there are none, nothing is sent to the store. */
+  /**
+   * Starts writing this process's reports of troubled locks to the store, every two seconds. `current` supplies the reports. While it
+   * returns none, nothing is sent.
+   */
   join?(current: () => readonly Notice[]): void;
   /**
    * The notices of all running processes.
@@ -13,7 +17,7 @@ export interface LockNotices {
   read(): Promise<readonly PostedNotice[]>;
 }
 
-/** What one process says of one lock. */
+/** One process's report of a lock in trouble, such as a stuck one. It is written to the store for other processes to read. */
 export interface Notice {
   readonly key: string;
   /** The fencing token of the holder in this process. Another process uses it to request a forced release. */

@@ -18,7 +18,7 @@ export const VERSION_QUERY =
   `SELECT concat(version() /*M! , ' MariaDB', (SELECT IF(COUNT(*) > 0, '${STRICT}', ' ') FROM information_schema.SESSION_VARIABLES ` +
   "WHERE VARIABLE_NAME = 'INNODB_SNAPSHOT_ISOLATION' AND VARIABLE_VALUE = 'ON') */) AS version";
 
-/** The name of the strategy or data layer that needs the database. */
+/** The feature that needs the database, such as `typeormLock()`. The error about an unsupported database names it. */
 export type DatabaseUser = keyof typeof ALTERNATIVES;
 
 const USE_APPLICATION_TRANSACTION =
@@ -39,6 +39,8 @@ export const ALTERNATIVES = {
 } as const;
 
 /**
+ * Recognizes PostgreSQL, MariaDB or MySQL from a server's version text.
+ *
  * @param version - the response to {@link VERSION_QUERY}
  * @throws {LockConfigurationError} the server is not supported.
  */

@@ -142,7 +142,9 @@ const QUERY = /^[\s(]*(?:SELECT|WITH|SHOW|EXPLAIN|DESCRIBE|VALUES|TABLE)\b/i;
  * V8 may try it at each space that has replaced a string.
  */
 const CHANGE = /\b(?:INTO|DELETE|MERGE|UPDATE(?<!\b(?:FOR|KEY)\s+UPDATE))\b/i;
-/** The servers' own functions that applications select without a table. None changes a row. */
+/**
+ * A regex alternation of built-in database functions that applications call in a bare SELECT, such as `SELECT now()`. None changes a row.
+ */
 const BUILT_IN =
   String.raw`(?:pg|current|txid|utc|inet|uuid|gen_random)_[\w.]+|(?:clock|statement|transaction|unix)_timestamp|now|sysdate|` +
   'cur(?:date|time)|version|sleep|exists|generate_series|unnest|uuid(?:v[47])?|rand(?:om)?|connection_id|database|schema|user|' +
@@ -223,7 +225,11 @@ export function tableWrittenBy(sql: string): string | undefined {
   return table && copyOf(table.toLowerCase());
 }
 
-/** @param table - the name of a table or view, without quotes */
+/**
+ * Whether this SQL may read from a table or view, because it mentions the name.
+ *
+ * @param table - the name, without quotes
+ */
 export function mayRead(sql: string, table: string): boolean {
   return new RegExp(`(?<!\\w)${RegExp.escape(table)}(?!\\w)`, 'i').test(sql);
 }
@@ -275,7 +281,7 @@ function afterComments(sql: string): string {
   return rest;
 }
 
-/** Whether a text only rolls back to a savepoint, as TypeORM spells that. It may have comments. */
+/** Whether this SQL consists only of `ROLLBACK TO SAVEPOINT` statements, spelled as TypeORM sends them. Comments are ignored. */
 export function isSavepointRollback(sql: string, family: SqlFamily): boolean {
   const words = 'ROLLBACK TO SAVEPOINT ';
   return sql.includes(words) && statementsOf(sql, family).every((each) => each.startsWith(words));

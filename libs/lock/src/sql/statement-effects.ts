@@ -42,7 +42,11 @@ export function tablesWrittenBy(statement: Statement): readonly (string | undefi
   return statement.writes === 'unknown' ? [undefined] : statement.writes.map((name) => name.toLowerCase());
 }
 
-/** @param table - the name of a table or view, without quotes */
+/**
+ * Whether a statement may read from this table or view.
+ *
+ * @param table - its name, without quotes
+ */
 export function mayReadFrom(statement: Statement, table: string): boolean {
   if (typeof statement === 'string') return mayRead(statement, table);
   return statement.reads.some((name) => name.toLowerCase() === table.toLowerCase());

@@ -118,8 +118,8 @@ export class TypeormRows {
       this.deleted += count;
       if (count === rows.length) continue;
       for (const row of await this.read(`${chosen} AND ${IS_TYPEORMS}`)) {
-        // The row's `holdAtLeast` may have ended since the DELETE skipped it. So the earlier read is consulted too, or the row would be
-        // reported as locked by a running call.
+        // Also passes on whether the row had a `holdAtLeast` before the DELETE. That time may have ended since, and the skipped row would
+        // then be wrongly reported as locked by a running call.
         this.leave(
           row,
           rows.some(({ id, rest }) => id === row.id && rest > 0),

@@ -1,11 +1,11 @@
 import { ArrivalQueue } from './arrival-queue.js';
 
-/** How long to wait for a turn, and what ends the waiting. */
+/** The options of a wait for a {@link FifoMutex}. */
 export interface TurnRequest {
-  /** Milliseconds; 0 tries once, `Infinity` waits for ever. */
+  /** Milliseconds to wait for the mutex. 0 tries once, and `Infinity` waits for ever. */
   readonly waitTime: number;
   readonly signal?: AbortSignal;
-  /** How many callers may have the turn at the same time. It has the meaning of `LockRequest.limit`. */
+  /** How many callers may hold the mutex at the same time, as in `LockRequest.limit`. */
   readonly limit?: number;
   /** When the caller arrived, by `performance.now()`, which decides its place in the queue. The default is now. */
   readonly arrivedAt?: number;
@@ -16,11 +16,11 @@ export interface TurnRequest {
  * directly to the next waiter, so that a later caller can't jump the queue.
  */
 export class FifoMutex {
-  /** Whether a caller with limit 1 has the turn. */
+  /** Whether a caller holds the mutex exclusively, with a `limit` of 1. */
   private taken = false;
   /**
-   * The `limit` of each caller that shares the turn, the smallest first. The array is made on demand, because allocating it would make a
-   * free lock 40 % slower.
+   * The `limit` of each caller that holds the mutex together with others, the smallest first. The array is created on demand, because
+   * allocating it would make taking a free lock 40 % slower.
    */
   private limits: number[] | undefined;
   /** The queue is made when the first caller has to wait, because most callers find the mutex free. */
@@ -34,7 +34,7 @@ export class FifoMutex {
     return this.waiters?.size ?? 0;
   }
 
-  /** Takes the turn if it is free and has no waiters. */
+  /** Takes the mutex without waiting, if it is free and nobody waits for it. Returns whether it was taken. */
   tryEnter(limit = 1): boolean {
     if (this.queueLength > 0 || !this.admits(limit)) return false;
     this.take(limit);
@@ -42,10 +42,10 @@ export class FifoMutex {
   }
 
   /**
-   * Waits for the turn.
+   * Waits for the mutex, and takes it.
    *
-   * @returns whether the turn is the caller's; false when `waitTime` is over.
-   * @throws the signal's reason when it aborts first, and what {@link rejectWaiters} was given.
+   * @returns true if the mutex was taken, and false if `waitTime` has run out.
+   * @throws the signal's reason if it aborts first, or the error that was passed to {@link rejectWaiters}.
    */
   enter({ waitTime, signal, limit = 1, arrivedAt }: TurnRequest): Promise<boolean> {
     if (signal?.aborted) return Promise.reject(signal.reason as Error);
@@ -77,12 +77,13 @@ export class FifoMutex {
         signal.addEventListener('abort', onAbort, { once: true });
         waiter.stopListening = () => signal.removeEventListener('abort', onAbort);
       }
-      // A reader that arrived before a waiting writer is now first in the queue, and may join the readers that have the turn.
+      // The queue is sorted by `arrivedAt`, so the new waiter may be first in it. If it is a reader, it can join the readers that hold the
+      // mutex.
       this.admitWaiters();
     });
   }
 
-  /** Ends a turn. `limit` must be the one that the turn was taken with. */
+  /** Releases the mutex. `limit` must be the one with which the mutex was taken. */
   leave(limit = 1): void {
     if (limit === 1) this.taken = false;
     else this.limits?.splice(this.limits.indexOf(limit), 1);
@@ -115,7 +116,7 @@ export class FifoMutex {
   }
 
   /**
-   * Gives the turn to the waiters at the head of the queue. Several readers get it at once when the writer before them has left or timed
+   * Passes the mutex to the waiters at the head of the queue. Several readers get it at once when the writer before them has left or timed
    * out.
    */
   private admitWaiters(): void {
@@ -141,7 +142,7 @@ export class FifoMutex {
   }
 }
 
-/** A request for a turn that is in the queue, with what settles its promise and ends its wait. */
+/** A caller that waits in the mutex's queue, with the functions that settle its promise and clean up its wait. */
 interface PendingTurn {
   readonly limit: number;
   readonly settle: (hasTurn: boolean) => void;

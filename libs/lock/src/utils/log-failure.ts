@@ -34,8 +34,8 @@ interface Failure {
 export function logFailure(logger: Logger, text: string, error: unknown): void {
   const failures = failuresOf(error);
   const withStacks = `${text} ${failures.map(wholeOf).join('\nCaused by: ')}`;
-  // Nest 10, which has no JSON format, prints an error without its stack and causes. The JSON format prints nothing of an error from
-  // another realm, such as Jest's.
+  // The text for Nest's own logger leaves out the stacks if that logger prints them itself. It doesn't in Nest 10, which is recognized by
+  // the missing `printAsJson`. In the JSON format, it also prints nothing of an error from another realm, such as Jest's.
   const forNest = (printer: ConsoleLogger): string =>
     'printAsJson' in printer && error instanceof Error
       ? [text, ...failures.flatMap(missingMessageOf)].join(' ')
@@ -44,11 +44,11 @@ export function logFailure(logger: Logger, text: string, error: unknown): void {
 }
 
 /**
- * Logs a text at the level `error`. Other loggers than Nest's own get a `%` doubled where it looks like a placeholder, because pino
- * would replace the `%j` of `LIKE '%john%'`, or of a key, with the next argument.
+ * Logs a text at the level `error`. For loggers other than Nest's own, each `%` that looks like a placeholder is doubled. Otherwise pino
+ * would replace the `%j` in `LIKE '%john%'`, or in a key, with the next argument.
  *
- * With `bufferLogs`, the application sets its logger after this call. So the choice is made in `localInstance`, which Nest reads when it
- * prints the line.
+ * The kind of logger is checked only when Nest prints the line and reads `localInstance`. With `bufferLogs`, the application may set its
+ * logger after this call.
  */
 export function logError(
   logger: Logger,

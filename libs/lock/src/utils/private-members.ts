@@ -34,7 +34,10 @@ export function missingMembersText(packageName: string, missing: readonly string
   );
 }
 
-/** For {@link missingMembersText}: what goes wrong if the library can't see the application's transactions. */
+/**
+ * A sentence for the error about an unsupported version of an ORM ({@link missingMembersText}). It says what goes wrong if the library
+ * can't see that ORM's transactions.
+ */
 export const EARLY_RELEASE =
   'A lock inside one of its transactions is released before the commit, so the next holder can read old data, and afterCommit() ' +
   "doesn't wait for that commit. Take the lock before the transaction.";

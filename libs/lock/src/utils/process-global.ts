@@ -1,8 +1,9 @@
 /**
- * A process can load one release twice: pnpm installs it once per set of peers, a bundle can have both builds, and Jest's `resetModules`
- * loads it anew. Such copies share their state, so that a call of one joins the transaction of another.
+ * Keeps state that all copies of this library in one process share, so that a call through one copy can join a transaction of another. The
+ * same version can be loaded twice: by pnpm, once per set of peer dependencies, by a bundle with both builds, or after Jest's
+ * `resetModules`.
  *
- * Two releases would miss each other's transactions, so the one that loads second throws.
+ * Two different versions would not see each other's transactions, so the one that loads second throws.
  */
 
 /**

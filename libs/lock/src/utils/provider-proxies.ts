@@ -17,7 +17,10 @@ export function ownerOf(object: object | null, name: PropertyKey): object | unde
   return Object.hasOwn(object, name) ? object : ownerOf(Reflect.getPrototypeOf(object), name);
 }
 
-/** Reads a method past any proxy, which might bind it. The method then keeps its identity, and uses the `this` that it is called with. */
+/**
+ * Reads a method directly from the object or its prototype, bypassing a proxy that might return a bound copy. The result is the original
+ * function, which uses the `this` that it is called with.
+ */
 export function unbound<T extends object, Name extends keyof T>(object: T, name: Name): T[Name] {
   return (ownValue(ownerOf(object, name) ?? {}, name) as T[Name]) ?? object[name];
 }
@@ -25,10 +28,10 @@ export function unbound<T extends object, Name extends keyof T>(object: T, name:
 const canonicalClients = new WeakMap<object, object>();
 
 /**
- * Gives all proxies of one database client the same identity, so that a client can be the key of a map. For a proxy, it returns the first
- * form of that client that was passed here. An object that is no proxy is returned as it is.
+ * Returns one stable object for a database client, so that the client can be a map key even if it is reached through several proxies. For a
+ * proxy, that is the first object that was passed here for the same client. An object that is no proxy is returned as it is.
  *
- * @param part - a property of the client whose value no other client shares, such as its pool
+ * @param part - a property whose value identifies the client, such as its pool
  */
 export function canonicalClientOf<T extends object>(client: T, part: keyof T): T {
   const key = ownValue(client, part);

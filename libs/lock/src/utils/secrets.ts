@@ -43,14 +43,17 @@ export function maskSecrets(text: string): string {
   return SECRET_PATTERNS.reduce((masked, place) => masked.replace(place, `$1${MASK}`), text);
 }
 
-/** {@link maskSecrets} for a text that repeats a setting, which may be an address without its scheme. */
+/**
+ * Masks passwords in a message that quotes a configuration value. Unlike {@link maskSecrets}, it also masks `user:password@host` without a
+ * scheme.
+ */
 export function maskSettings(text: string): string {
   return maskSecrets(text).replace(BARE_LOGIN, `$1${MASK}`);
 }
 
 /**
- * Removes the secrets from an error, its causes and its properties. Errors are changed in place, so they keep their
- * identity and class. Other objects may be in use, so an error gets a copy of those that have a secret.
+ * Removes passwords from an error, its causes and its properties. Errors are changed in place, so they keep their identity and class. Any
+ * other object with a password is replaced by a cleaned copy, because other code may still use the original.
  */
 export function withoutSecrets<Failure>(error: Failure): Failure {
   return new SecretRemover().clean(error) as Failure;

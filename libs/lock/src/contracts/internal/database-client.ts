@@ -2,37 +2,37 @@
 import type { NestedTransaction, QueryGate, Statement } from '../data-layer.js';
 import type { LockIntegrations } from '../integrations.js';
 
-/** A transaction or savepoint. */
+/** Tells whether a transaction or savepoint has been rolled back. */
 export interface Undoable {
   /** Whether this transaction or savepoint was rolled back, alone or with an enclosing one. */
   readonly isUndone: boolean;
 }
 
 /**
- * A {@link QueryGate} with further methods for the built-in clients. Kysely and MikroORM 6 need them, because they send some statements
- * without passing `query()`.
+ * The library's query interceptor ({@link QueryGate}), with extra methods for Kysely and MikroORM 6. Those clients send some statements
+ * without going through the interceptor's `query()`.
  */
 export interface ClientGate<Tx> extends QueryGate<Tx> {
-  /** Throws if this statement would end a transaction with a lock. */
+  /** Throws if this statement, such as a COMMIT, would end a transaction in which a lock is held. */
   refuseIfEnding(sql: string): void;
   /**
-   * Returns the gate for a handle that the client has just made. If the adapter is beginning a savepoint, that is the gate of the
-   * savepoint. Otherwise it is this gate.
+   * Returns the query interceptor for a transaction object that the database client has just created. If the nestjs-cls adapter is
+   * beginning a savepoint, the result is that savepoint's interceptor. Otherwise it is `this`.
    */
   ofNewHandle(): ClientGate<Tx>;
-  /** Sends a ROLLBACK at once, and calls `DataLayer.discard` if that times out. */
+  /** Sends a ROLLBACK with `send`, without queueing it. If the ROLLBACK times out, `DataLayer.discard` closes the connection. */
   rollBackOrDiscard?<T>(send: () => Promise<T>): Promise<T>;
 }
 
 /**
- * A {@link QueryGate} that can also take the values of a statement's parameters, and may expose its level. Every `QueryGate` fits this
- * type.
+ * The library's query interceptor ({@link QueryGate}) with optional extras. `query()` also accepts the values of the statement's
+ * parameters, and `level` is the transaction or savepoint that the queries run in. Every `QueryGate` fits this type.
  */
 export interface ParameterGate<Tx> extends QueryGate<Tx> {
   readonly level?: Undoable;
   /**
-   * Returns this gate for a query that the application sends through its injected client instead of a `tx`. Without the lock, such a query
-   * would have run on a connection of its own.
+   * Returns a variant of this query interceptor for queries that the application sends on its injected client, and not on a `tx`. They
+   * differ because, outside a locked method, such a query would run on a connection of its own.
    */
   forClient?(): ParameterGate<Tx>;
   query<T>(
@@ -43,13 +43,16 @@ export interface ParameterGate<Tx> extends QueryGate<Tx> {
   ): Promise<T>;
 }
 
-/** How the library finds and watches one kind of client, with or without a data layer. Each client's `watch.ts` has one. */
+/**
+ * Finds one kind of database client among the application's providers, and watches its transactions, even if no data layer is configured.
+ * Each supported client has an implementation in its `watch.ts`.
+ */
 export interface ClientWatch {
-  /** The switch in the option `integrations` that turns this watching off. */
+  /** The property of the `LockModule` option `integrations` with which users turn off the watching of this client. */
   readonly integration: keyof LockIntegrations;
   /**
-   * Called with each provider. If the switch is `clients`, it is also called with the value of each field of a provider. For a value that
-   * is not this kind of client, it does nothing or throws.
+   * Starts watching the transactions of `value`, if it is this kind of database client. For any other value, it does nothing or throws.
+   * Called with each provider, and, if `integration` is `'clients'`, also with each field of each provider.
    */
   watch(value: object): void;
   /**
@@ -59,7 +62,7 @@ export interface ClientWatch {
   isOpenTransaction(value: Readonly<Record<string, unknown>>): boolean;
 }
 
-/** Runs a statement as it is, and resolves to whatever the client answers. */
+/** Sends SQL unchanged in the transaction `tx`, and resolves to the database client's raw response. */
 export type RawQuery = (tx: never, sql: string) => Promise<unknown>;
 
 /**
@@ -71,8 +74,8 @@ export interface DatabaseClient {
   /** The options that make the client's nestjs-cls adapter begin a transaction with READ COMMITTED. */
   readonly readCommitted: object;
   /**
-   * The name of the adapter's option that limits the wait for a connection, in milliseconds. Only for a client whose own default limit is
-   * short.
+   * The name of the transaction option that limits the wait for a connection in milliseconds, such as Prisma's `maxWait`. Set only if the
+   * client's default limit is short.
    */
   readonly waitOption?: string;
 }
@@ -82,11 +85,11 @@ export interface KnownClient extends DatabaseClient {
   readonly name: 'Prisma' | 'Drizzle' | 'Knex' | 'Kysely';
   /** The name of the client's method for raw SQL, by which the library recognises the client. */
   readonly rawMethod: string;
-  /** Whether the client sends the SQL that the gate returns. If not, the gate can reject a query, but can't rewrite it. */
+  /** Whether the client can send SQL that the library has rewritten. If false, the library can reject a query, but can't change it. */
   readonly sendsGivenText: boolean;
   /**
-   * Whether `route` returns a new `tx` instead of changing the given one. If so, the library can make a handle for a savepoint that the
-   * client has none for.
+   * Whether `route` returns a copy of `tx` instead of patching it. The library can then give each savepoint its own copy, even if the
+   * client reuses the outer `tx` there, as Prisma does.
    */
   readonly routesCopy?: boolean;
   /** Whether the queries of one transaction must run one at a time, even without a lock. */
@@ -94,18 +97,28 @@ export interface KnownClient extends DatabaseClient {
   /** Whether a `tx` still sends queries after its transaction has ended. Another request may be using that connection by then. */
   readonly sendsAfterEnd?: (client: never) => boolean;
   /**
-   * Begins the savepoint of a nested locked call through the client. Only for a client that breaks if the library sends SAVEPOINT itself.
+   * Begins the savepoint of a nested locked call with the database client's own API. Set only if the client breaks when the library sends
+   * SAVEPOINT itself.
    */
   readonly nest?: NestedTransaction<never, unknown>['begin'];
   /** The kind of database, read from the client's settings without a query. Undefined for a database whose SQL the library doesn't know. */
   readonly familyOf: (client: never) => 'postgres' | 'mysql' | undefined;
-  /** Makes the queries of one `tx` pass a {@link QueryGate}. Returns the `tx` for the application, or undefined if that can't be done. */
+  /**
+   * Sends all queries of `tx` through the library's query interceptor, `gate`. Returns the `tx` that the application should use, or
+   * undefined if the queries can't be intercepted.
+   */
   readonly route: (tx: never, client: never, gate: never) => unknown;
-  /** See `DataLayer.discard`. */
+  /** Closes the connection of a transaction whose ROLLBACK has timed out, so that the pool doesn't reuse it. See `DataLayer.discard`. */
   readonly discard?: (tx: never) => Promise<void> | void;
-  /** Called at startup, instead of `discard`, for a client that shows neither its connections nor its ROLLBACK statements. */
+  /**
+   * Patches the client at startup, so that it closes a connection whose ROLLBACK has timed out. It replaces `discard` for a client that
+   * hides its connections and its ROLLBACK statements, as Prisma does.
+   */
   readonly guardRollbacks?: (client: never) => void;
-  /** Whether a BEGIN that arrives after the `query_timeout` of `pg` leaves its transaction open in the pool. */
+  /**
+   * Whether the client returns a connection to the pool with an open transaction, if the BEGIN completes after the `query_timeout` of `pg`.
+   * The library then warns of such a timeout.
+   */
   readonly keepsLateBegin?: boolean;
   /** The size of the client's pool, if the client shows it. */
   readonly poolSize?: (client: never) => number | undefined;
@@ -118,7 +131,7 @@ export interface KnownClient extends DatabaseClient {
 /** How `pg` fails a statement after its `query_timeout`. The error has no code. */
 export const READ_TIMEOUT = 'Query read timeout';
 
-/** Returns a client's compiled query with the SQL that the gate has returned, which may be rewritten. */
+/** Returns a client's compiled query with its SQL replaced by `sql`, which the library may have rewritten. */
 export function withText<Query extends { readonly sql: string }>(query: Query, sql: string): Query {
   return sql === query.sql ? query : { ...query, sql };
 }

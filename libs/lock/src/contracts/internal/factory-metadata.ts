@@ -4,15 +4,18 @@ import type { LockTransactionsFactory } from '../lock-transactions.js';
 import { processGlobal } from '../../utils/process-global.js';
 
 /**
- * What `replaceLocks` must know about a strategy that it replaces. It can't build the strategy to find out, because that may connect to the
- * store.
+ * What the test helper `replaceLocks` must know about a strategy in order to replace it. The helper can't build the strategy to find out,
+ * because that may connect to the store.
  */
 export interface FactoryMetadata {
-  /** The `resources` of the strategy. */
+  /** The strategy's `resources`: the first segments of the keys that it locks, such as `stock`. */
   readonly resources?: readonly string[] | undefined;
-  /** Set if the strategy's lock is a transaction, as with `typeormLock()`. It builds the same transactions without a lock. */
+  /**
+   * Set if the strategy locks inside a database transaction, as `typeormLock()` does. This factory lets the test's replacement give locked
+   * methods the same transactions, without the lock.
+   */
   readonly transactions?: LockTransactionsFactory;
-  /** The name of the data source of those transactions. Undefined for the default one. */
+  /** The name of the data source on which the strategy runs its transactions. Undefined for the default one. */
   readonly dataSource?: string | undefined;
 }
 
@@ -22,8 +25,8 @@ const metadataByFactory = processGlobal(
 );
 
 /**
- * The metadata is also stored on the factory, under this symbol. If Nest's container turns the factory into a proxy, the property is still
- * visible. If it wraps the factory, the wrapper gets the reflected metadata.
+ * The key under which metadata is also stored on a strategy's factory function, as a property and with `Reflect.defineMetadata`. The
+ * WeakMap alone would miss a factory that Nest has replaced. A proxy still exposes the property, and a wrapper gets the reflected metadata.
  */
 const METADATA = Symbol.for('nestjs-distributed-lock:facts');
 

@@ -1,18 +1,25 @@
 /**
- * A **confirmation** asks the store whether a lease is still held. A lease has no method for that but `extend()`, which may return without
- * asking the store if the lease lasts long enough already. So a confirmation extends the lease to one millisecond more than `remaining`.
+ * A **confirmation** asks the store whether a lock is still held. A lease has no method for that, and `extend()` may skip the store if the
+ * lease already lasts long enough. So a confirmation calls `extend()` with one millisecond more than the lease has left.
  *
- * The built-in leases recognize such an extension, and send an ordinary renewal instead. Otherwise the safety margin of each extension, 2 %
- * with Redis, would add up over the steps of a long import. They recognize a confirmation by the lease's signal, because a custom wrapper
- * around a lease passes the signal on.
+ * A real extension adds a safety margin, 2 % with Redis. Over the many confirmations of a long import, the lease would grow and grow. So
+ * the built-in leases detect a confirmation, and send an ordinary renewal instead. Confirmations are tracked by the lease's `AbortSignal`,
+ * which stays the same if a custom strategy wraps the lease.
  */
 import type { StrategyLease } from '../lock-strategy.js';
 import { processGlobal } from '../../utils/process-global.js';
 
-/** The durations of the confirmations that are still running, by the signal of their lease. */
+/**
+ * The `extend()` calls that {@link confirmLease} is making right now, only to check that a lock is still held. Maps each lease's signal to
+ * the durations of those calls.
+ */
 const unanswered = processGlobal('confirmations', () => new WeakMap<AbortSignal, number[]>());
 
-/** @throws {LockLostError} the store no longer has the lock. */
+/**
+ * Asks the store whether the lock is still held, by extending the lease by one millisecond.
+ *
+ * @throws {LockLostError} the store no longer has the lock.
+ */
 export async function confirmLease(lease: StrategyLease): Promise<void> {
   const { signal, remaining } = lease;
   if (remaining === Infinity) return;
@@ -26,7 +33,10 @@ export async function confirmLease(lease: StrategyLease): Promise<void> {
   }
 }
 
-/** Whether `extend(duration)` of the lease with this signal is a confirmation. */
+/**
+ * Whether an `extend(duration)` call comes from {@link confirmLease}, which only checks that the lock is still held. The lease is
+ * identified by its signal.
+ */
 export function isConfirmation(signal: AbortSignal, duration: number): boolean {
   return unanswered.get(signal)?.includes(duration) === true;
 }

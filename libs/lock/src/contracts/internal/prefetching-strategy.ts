@@ -12,14 +12,14 @@ export interface PrefetchingStrategy extends LockStrategy {
 }
 
 /**
- * The strategies that have the option `takeAhead`, each with its original `acquire`. It is a map instead of a member, because a wrapper of
- * the strategy (a proxy, a spread or a subclass) would inherit a member.
+ * The strategies that may take a call's free keys in parallel (the option `takeAhead`), each with its original `acquire` method. A flag on
+ * the strategy would be unsafe, because a wrapper (a proxy, a spread or a subclass) would inherit the flag.
  */
 export const prefetchingStrategies = new WeakMap<LockStrategy, PrefetchingStrategy['acquire']>();
 
 /**
- * Whether a strategy's keys may be prefetched. False for a wrapper of a strategy, and if the application has replaced `acquire`, because
- * either may change keys and options.
+ * Whether a call with many keys may request the free ones from this strategy in parallel. False if the application has wrapped the strategy
+ * or replaced its `acquire`, because that code may change keys and options.
  */
 export function canPrefetch(strategy: LockStrategy): strategy is PrefetchingStrategy {
   return prefetchingStrategies.has(strategy) && prefetchingStrategies.get(strategy) === strategy.acquire;

@@ -7,7 +7,10 @@ export interface RunningLock {
   readonly takenAt: number | undefined;
 }
 
-/** The name of the method below. It is a symbol, so that it can't collide with a member of a custom instrumentation. */
+/**
+ * The name of the method through which the library's own instrumentation gets the running locks. It is a symbol, so that it can't collide
+ * with a member of a custom instrumentation.
+ */
 export const OBSERVE = Symbol.for('nestjs-distributed-lock:observe');
 
 export interface LockObserver extends LockInstrumentation {

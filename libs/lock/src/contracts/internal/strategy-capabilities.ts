@@ -3,21 +3,26 @@ import type { LockStrategy } from '../lock-strategy.js';
 
 /** A built-in strategy that takes its connections from the application's pool. */
 export interface PooledStrategy extends LockStrategy {
-  /** How many connections locked calls may use at once. Undefined before the first call. */
+  /** How many of the pool's connections locked calls may use at once. Undefined before the first locked call. */
   readonly connections?: number | undefined;
-  /** Whether the calls that wait for a key do so because they get no connection. */
+  /** Whether the calls for this key are waiting for a free database connection, rather than for the lock. */
   lacksConnection?(key: string): boolean;
-  /** Whether the first call that waits for a key does so in the database, and keeps a connection meanwhile. */
+  /** Whether the first waiter for this key waits inside the database, and so occupies a connection. */
   waitsWithConnection?(key: string): boolean;
-  /** A sentence with the cause and the cure of a long wait, if requests are waiting for the pool right now. */
+  /**
+   * Advice for the message about a long wait, if requests are queueing for a database connection right now. It names the cause and the fix.
+   */
   adviceOnPool?(key?: string): string | undefined;
 }
 
-/** A strategy whose keys can name rows, which is `typeormLock()`. It knows the mapped columns only after it has connected. */
+/**
+ * The extra methods of `typeormLock()`, whose keys can stand for entity rows, such as `stock:42` for the Stock with id 42. The strategy
+ * knows the entities' columns only after it has connected.
+ */
 export interface RowStrategy extends LockStrategy {
   whyNeverLocked?(template: string): string | undefined;
   textColumnOf?(resource: string): string | undefined;
-  /** The name of the entity whose rows the keys of a resource lock. */
+  /** The name of the entity whose rows are locked by keys with this first segment, such as `Stock` for `stock`. */
   entityOf?(resource: string): string | undefined;
   isOnMysql?(): boolean;
 }

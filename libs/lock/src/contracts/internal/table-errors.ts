@@ -1,6 +1,6 @@
 /**
- * Marks errors that a migration can cure. The application may run its migrations in `onModuleInit`, so the startup repeats the check after
- * that hook, and fails only then.
+ * Marks errors about the library's tables that a migration can fix, such as a missing table. The application may run its migrations in
+ * `onModuleInit`. So after such an error, the startup checks the table again after that hook, and fails only then.
  */
 import type { LockConfigurationError } from '../lock-error.js';
 import { processGlobal } from '../../utils/process-global.js';

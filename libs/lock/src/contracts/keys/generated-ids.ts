@@ -23,18 +23,18 @@ function isGenerated(id: string): boolean {
 
 const MIXED_CASE = /^(?=.*[a-z]).*[A-Z]/;
 
-/** Hex text and ULIDs, which mean the same in either case. */
+/** Matches hexadecimal text and ULIDs. They mean the same in either case, so they can be lower-cased although they look like random ids. */
 const ANY_CASE = /^(?:(?:0x)?[\da-f]+|[0-7][\da-hjkmnp-tv-z]{25})$/i;
 
 /**
- * Splits text at changes of case, and at digits. `BlackFriday2027` becomes two words and a number, whereas few pieces of `NffrFeUfNV2Hib`
- * are words.
+ * Splits text at changes of case and at digits, to tell readable names from random ids. `BlackFriday2027` splits into two words and a
+ * number. The random id `NffrFeUfNV2Hib` splits mostly into pieces that are no words.
  */
 const PIECES = /[A-Z]?[a-z]+|[A-Z]+(?![a-z])|\d+/g;
 const WORD = /^(?=.*[aeiouy]).{3}/i;
 
 /**
- * A Salesforce id needs a rule of its own: it is mostly digits, and its end can look like a word or hex text. Without a capital letter,
- * such a text is just a padded number.
+ * Matches a Salesforce id, which is case-sensitive. The general test for random ids would miss it, because it is mostly digits, and its end
+ * can look like a word or hex text. A capital letter is required, because the text is otherwise just a zero-padded number.
  */
 const SALESFORCE_ID = /^(?=.*[A-Z])[\da]\w{5}000\w{6}(?:\w{3})?$/;

@@ -6,14 +6,14 @@ import { hexOfObjectId } from './mongo-object-id.js';
 export const MAX_KEY_BYTES = 1_024;
 
 /**
- * Whether {@link checkKey} will refuse any key with this text. Such text is passed on to it as it is, because escaping, normalizing or
- * splitting megabytes would take seconds, and many times their memory.
+ * Whether a text is so long that {@link checkKey} will reject any key that contains it. Callers then skip escaping, normalizing and
+ * splitting the text. For megabytes of input, those steps would take seconds and a lot of memory.
  */
 export function isOverlong(text: string): boolean {
   return text.length > MAX_KEY_BYTES;
 }
 
-/** The name under which statistics group the keys that get no entry of their own, such as bare ids. */
+/** The name under which statistics group all keys that are not counted separately, such as a bare id without a prefix like `stock:`. */
 export const OTHER_KEYS = '<other keys>';
 
 const RESERVED = /[:%<>{}\p{Cc}]/gu;
@@ -50,7 +50,7 @@ function textOfId(value: unknown): string {
   );
 }
 
-/** The value that {@link escapeSegment} was given. */
+/** Reverses {@link escapeSegment}: `a%3Ab` becomes `a:b`. */
 export function unescapeSegment(segment: string): string {
   return segment.replace(ESCAPE, (_, code: string) => String.fromCharCode(Number.parseInt(code, 16)));
 }
@@ -61,7 +61,10 @@ export function resourceOf(key: string): string {
   return end < 0 ? key : key.slice(0, end);
 }
 
-/** What a missing value becomes in a template literal. All calls without it would share one lock. */
+/**
+ * The texts that appear in a key if its value is missing or wrong, as in `stock:undefined`. All calls with that mistake would share one
+ * lock.
+ */
 const MISSING_VALUES = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
 
 /**

@@ -1,14 +1,17 @@
 /**
- * One lock for all spellings of a key. A client chooses whether it sends `42` or `042`, and a database finds the same row for both.
+ * Normalizes lock keys, so that all spellings of a value share one lock. An HTTP client may send `42` or `042`, and the database finds the
+ * same row for both.
  *
- * The stored key depends only on the key's text, so a placeholder, a function and `LockService` agree. It is stored data: a change moves
- * locks, and servers before and after it don't exclude each other.
+ * The result depends only on the key's text, so it is the same for a template, a key function and `LockService`. Don't change these rules
+ * lightly: servers with old and new rules would store different keys, and would not exclude each other.
  */
 import { hash } from 'node:crypto';
 import { hasGeneratedId } from './generated-ids.js';
 import { escapeSegment, MAX_KEY_BYTES, unescapeSegment } from './lock-key.js';
 
-/** What the store locks for a key. With `normalize: false`, that is the text as it was typed, but for the case of UUIDs. */
+/**
+ * Normalizes a key to the form that the store locks: `user:Ann` becomes `user:ann`. With `normalize: false`, only UUIDs are lower-cased.
+ */
 export function storedKey(key: string, { normalize }: { readonly normalize?: boolean } = {}): string {
   if (normalize === false) return withLowerCaseUuids(key);
   if (PLAIN_KEY.test(key)) return key;
@@ -21,8 +24,8 @@ export function storedKey(key: string, { normalize }: { readonly normalize?: boo
 }
 
 /**
- * Lowers the case of a segment. The first of several segments is a name, such as `userProfile`, and keeps its capitals. So does a generated
- * id.
+ * Lower-cases one colon-separated segment of a key. Two kinds keep their case: the name at the start, as in `userProfile:42`, and a
+ * generated id, such as Stripe's.
  */
 function inPlainCase(segment: string, index: number, all: readonly string[]): string {
   return (index === 0 && all.length > 1) || hasGeneratedId(segment) ? segment : segment.toLowerCase();
@@ -39,22 +42,22 @@ export function storedForms(key: string): readonly string[] {
 const UUID = '[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}';
 const UUIDS = new RegExp(`(?<![0-9a-f])${UUID}(?![0-9a-f])`, 'gi');
 
-/** A UUID means the same in either case. */
+/** Lower-cases the UUIDs in a key, because a UUID means the same in either case. */
 export function withLowerCaseUuids(key: string): string {
   return key.length < 36 ? key : key.replace(UUIDS, (uuid) => uuid.toLowerCase());
 }
 
-/** Most keys, such as `stock:42`. They are stored as they are. */
+/** Matches the common keys that are already normalized, such as `stock:42`. They are stored unchanged, with no further work. */
 const PLAIN_KEY = new RegExp(`^[A-Za-z_.-]{1,31}(?::(?:[1-9]\\d*|[a-z]{1,31}|${UUID}))+$`);
 
 /**
- * Finds the keys that need the full normalization: those with other characters than letters, digits, `_`, `:` and `-`, a possible UUID, a
- * padded number, `-0`, or too many characters. Other keys, such as `cus_NffrFeUf`, need only their case lowered. The full rule would cost
- * them a tenth of a free Redis lock.
+ * Matches keys for which normalizing may change more than the letter case. They have a special character, a possible UUID, leading zeros or
+ * `-0`, or are very long. All other keys, such as `cus_NffrFeUf`, skip the full normalization, which would add a tenth to the time of
+ * taking a free Redis lock.
  */
 const MAY_BE_RESPELLED = /[^\w:-]|(?:[0-9a-f]-?){32}|(?<!\d)0\d+(?![a-z\d])|-0(?::|$)|^:*$|^.{1000}/i;
 
-/** What `escapeSegment` writes. */
+/** Matches the percent escapes that `escapeSegment` writes into a key, such as `%3A` for a colon. */
 const ESCAPES = /%(?:[0189][0-9a-f]|25|3[ace]|7[bdf])/gi;
 
 /**
@@ -67,16 +70,16 @@ function unescaped(key: string): string {
 }
 
 /**
- * Matches UUIDs in all spellings that PostgreSQL reads: in braces, and with or without a hyphen after any four digits. But 32 decimal
- * digits count as a padded number.
+ * Matches a UUID in every spelling that PostgreSQL accepts: with or without braces, and with or without a hyphen after any four digits. A
+ * run of 32 decimal digits is not matched, because it is treated as a zero-padded number.
  */
 const SPELLED_UUIDS = new RegExp(
   `(\\{?(?<![0-9a-f])(?!\\d{32})(?:${UUID}|(?:[0-9a-f]{4}-?){7}[0-9a-f]{4}(?!-[0-9a-f]{4}))(?![0-9a-f])\\}?)`,
   'i',
 );
-/** A number that is neither part of a word nor a fraction: `042` in `v2-042-items`. */
+/** Matches a standalone number in a key, such as `042` in `v2-042-items`. Digits in a word (`v2`) or after a decimal point don't match. */
 const NUMBERS = /(?<![\p{L}\d]|\d\.)\+?\d+(?:\.0*$)?(?![\p{L}\d])/gu;
-/** A word that ends with its only number: `inv0042`. */
+/** Matches a word whose only number is at its end and has leading zeros, such as `inv0042`, so that it can be normalized to `inv42`. */
 const NUMBERED_WORD = /^(\D+)0+(?=\d+$)/;
 
 /**
@@ -90,7 +93,7 @@ function plainSegment(segment: string): string {
     .split(/([-_/])/)
     .map((part) => part.trim())
     .join('');
-  // Every second part is a UUID.
+  // `split` keeps the captured UUIDs, so the parts at odd indexes are UUIDs, and the others are the text between them.
   const plain = text
     .split(SPELLED_UUIDS)
     .map((part, index) => (index % 2 === 1 ? plainUuid(part) : withPlainNumber(part)))

@@ -51,17 +51,23 @@ export interface LockOptions<Result = unknown> {
    */
   readonly holdAtLeast?: number;
   /**
-   * What to do when the lock stays busy for the whole `waitTime`: 'throw' a `LockBusyError`, or 'skip' the work and
-   * resolve to undefined. A function answers instead of the work. With 'skip', `waitTime` is 0 unless given, or a quick
-   * job would run twice. With `typeormLock()`, even 'skip' waits for a connection, and throws if it gets none.
+   * What to do if the lock stays busy for the whole `waitTime`:
+   * - `'throw'`: throw a `LockBusyError`.
+   * - `'skip'`: don't run the method, and resolve to undefined. `waitTime` then defaults to 0, or a quick job would run twice.
+   * - a function: call it instead of the method, and return its result.
+   *
+   * With `typeormLock()`, even `'skip'` waits for a database connection, and throws if it gets none.
    *
    * @defaultValue 'throw'
    */
   readonly whenBusy?: 'throw' | 'skip' | ((error: LockBusyError) => Result | Promise<Result>);
   /**
-   * What to do when the lock was lost while the method ran to its end: 'throw' a `LockLostError` that carries the
-   * result, or 'ignore' it. A transaction is rolled back and throws all the same. With 'throw', a method that has stored
-   * nothing before the loss can't begin to write through TypeORM.
+   * What to do if the method finishes, but its lock was lost while it ran:
+   * - `'throw'`: throw a `LockLostError` that carries the method's result. If the method had stored nothing before the loss, its writes
+   *   through TypeORM are also rejected.
+   * - `'ignore'`: return the result.
+   *
+   * A call with a transaction is always rolled back, and throws.
    *
    * @defaultValue 'throw'
    */
@@ -91,24 +97,27 @@ export interface LockOptions<Result = unknown> {
    */
   readonly noRollbackFor?: readonly (abstract new (...args: never[]) => unknown)[];
   /**
-   * How many calls may hold the lock at the same time. A call gets the lock when fewer hold it than its own `limit` and
-   * the `limit` of every holder. Above 1 it excludes `transaction`, and needs `redisLock()`, or `memoryLock()`, which
-   * holds in one process only.
+   * How many calls may hold the lock at the same time. If calls have different limits, the lowest among the new call and the current
+   * holders applies.
+   *
+   * A limit above 1 can't be combined with `transaction`. It needs `redisLock()`, or `memoryLock()`, which locks within one process only.
    *
    * @defaultValue 1
    */
   readonly limit?: number;
   /**
-   * Hold the lock together with any number of other `shared` calls, but never with an exclusive one: readers set it, writers
-   * don't. Needs a strategy with `limit`.
+   * Makes this a read lock. Any number of `shared` calls can hold the lock together, but never together with an exclusive call. Set it on
+   * readers, and not on writers. The strategy must support the option `limit`.
    *
    * @defaultValue false
    */
   readonly shared?: boolean;
   /**
-   * Values that differ only in letter case, leading zeros, surrounding spaces or the spelling of a UUID are one lock: `'007'` and
-   * `'7'`, `'Ann'` and `'ann'`. A long generated id, such as Stripe's, keeps its case. With `false`, the key is locked as it was typed, but
-   * for the case of UUIDs. Give all calls of a key the same value, or they don't exclude each other. A mapped row is one lock with either.
+   * Whether different spellings of a value share one lock, such as `'007'` and `'7'`, or `'Ann'` and `'ann'`. This covers letter case,
+   * leading zeros, surrounding spaces and the spelling of UUIDs. A long generated id, such as Stripe's, keeps its case.
+   *
+   * With `false`, the key is locked as it was typed, except that UUIDs are lower-cased. All calls for a key must use the same setting, or
+   * they don't exclude each other. A key that `typeormLock()` maps to an entity's row is one lock with either setting.
    *
    * @defaultValue true
    */
@@ -130,7 +139,10 @@ export type LockDefaults = Pick<
 
 /** The defaults that `LockModule` applies to the options of every lock. */
 export interface ApplicationDefaults extends LockDefaults {
-  /** Whether a word such as `'on'` or `'1'`, given as `transaction`, is the name of a data source instead of a switch. */
+  /**
+   * Whether a data source has this name. The option `transaction` takes a boolean as text or a data source's name, so `'on'` or `'1'` could
+   * be either.
+   */
   readonly isDataSource?: (word: string) => boolean;
 }
 
@@ -141,7 +153,7 @@ export interface ResolvedLockOptions extends Required<
   readonly noRollbackFor: LockOptions['noRollbackFor'];
   readonly strategy: string | undefined;
   readonly holdAtMost: number | undefined;
-  /** Undefined for an exclusive lock, `Infinity` for a shared one. */
+  /** How many calls may hold the lock together. Undefined for an exclusive lock, and `Infinity` for a shared one. */
   readonly limit: number | undefined;
 }
 
@@ -200,10 +212,10 @@ export function limitOf({ limit, shared }: Pick<LockOptions, 'limit' | 'shared'>
 }
 
 /**
- * Parses the options that were given as text, and checks all of them.
+ * Parses the lock options that were given as text, such as `'30s'`, and validates all options.
  *
- * @param listed - the options that the error about an unknown option suggests. All options of a lock are accepted anyway, because an
- *   application may pass one object to several kinds of calls.
+ * @param listed - the option names that the error for an unknown option suggests. Other lock options are still accepted, because an
+ *   application may pass the same object to several kinds of calls.
  * @throws {LockConfigurationError} as {@link checkLockOptions}.
  */
 export function readLockOptions<Options extends LockOptions>(
@@ -222,18 +234,21 @@ export function readLockOptions<Options extends LockOptions>(
   return options as Options;
 }
 
-/** Marks options whose short `waitTime` was written with its unit, as `'30ms'`. A symbol, so that copies of the options keep it. */
+/**
+ * Marks options whose short `waitTime` was written with a unit, as `'30ms'`, so that no error suggests that seconds were meant. It is a
+ * symbol property, so that copies of the options keep the mark.
+ */
 const WAIT_HAS_UNIT = Symbol('waitTime has a unit');
 
-/** Whether the `waitTime` of these options is a bare number that people often mean as seconds. */
+/** Whether `waitTime` is a number from 1 to 60 without a unit. It counts as milliseconds, but the user has probably meant seconds. */
 export function mayMeanSeconds(options: Pick<LockOptions, 'waitTime'>): boolean {
   const { waitTime = 0 } = options;
   return waitTime >= 1 && waitTime <= 60 && Number.isInteger(waitTime) && !(WAIT_HAS_UNIT in options);
 }
 
 /**
- * Parses `'true'` and `'false'`. Other words, such as `'on'`, could name a data source, so {@link transactionOf} parses them once the data
- * sources are known.
+ * Parses the option `transaction` if it is the text `'true'` or `'false'`. Other words, such as `'on'`, could be the name of a data source.
+ * So {@link transactionOf} parses those later, when the data sources are known.
  */
 function readTransaction(typed: string, where: string): boolean | string {
   const text = unquoted(typed);
@@ -270,7 +285,7 @@ export function checkLockOptions(
   checkCombinations(transaction === options.transaction ? options : { ...options, transaction }, where);
 }
 
-/** {@link readLockOptions} for the defaults of the module, which can't have every option. */
+/** Parses and validates the `defaults` of `LockModule`. Rejects the options that can only be set on a method. */
 export function readLockDefaults(defaults: Settings<LockDefaults>, where: string): LockDefaults {
   checkKnown(defaults, where, DEFAULTS);
   return readLockOptions<LockDefaults>(defaults, where);
@@ -339,7 +354,9 @@ export type OptionList = Readonly<Record<string, true>>;
 
 const CHOICES = { whenLost: ['throw', 'ignore'], whenUnavailable: ['throw', 'run'] } as const;
 
-/** How the text of each option is read. A `strategy` stays text, and {@link readTransaction} reads a `transaction`. */
+/**
+ * The type to which each option is parsed if it is given as text. `strategy` stays text, and {@link readTransaction} parses `transaction`.
+ */
 const KINDS: Required<SettingKinds<Omit<LockOptions, 'strategy' | 'transaction' | 'noRollbackFor'>>> = {
   ...CHOICES,
   whenBusy: ['throw', 'skip'],
@@ -412,11 +429,15 @@ function checkKnown(options: object, where: string, known: OptionList, listed: O
 interface DurationLimits {
   readonly least?: number;
   readonly most?: number;
-  /** Whether it can also be `Infinity`. */
+  /** Whether the duration may also be `Infinity`. */
   readonly infinite?: true;
 }
 
-/** @throws {LockConfigurationError} the value is no number of milliseconds within the limits. */
+/**
+ * Validates a duration option.
+ *
+ * @throws {LockConfigurationError} the value is not a number of milliseconds within the limits.
+ */
 export function checkDuration(
   where: string,
   name: string,
@@ -434,14 +455,14 @@ export function checkDuration(
   );
 }
 
-/** {@link checkDuration} for a single value that may be text. */
+/** Parses and validates a duration that is a number of milliseconds, or text such as `'30s'`. Returns milliseconds. */
 export function readDuration(where: string, name: string, typed: number | string): number {
   const value = parseSetting(typed, 'duration') ?? typed;
   checkDuration(where, name, value);
   return value as number;
 }
 
-/** {@link readDuration} for an option. Undefined if it is unset. */
+/** Parses and validates an optional duration, such as `'30s'`. Returns milliseconds, or undefined if the option is unset or empty. */
 export function readOptionalDuration(
   where: string,
   name: string,

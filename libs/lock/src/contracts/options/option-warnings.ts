@@ -1,10 +1,10 @@
 /**
- * Warns of options that work, but probably not as they were meant. They are no errors, because each may also be right.
+ * Warns of options that are valid, but probably not what the user meant:
  *
- * - A duration without a unit, such as `'30'`, means milliseconds, and gets a warning if it looks like seconds. The number `waitTime: 30`
- *   gets none at startup, but its `LockBusyError` says so.
- * - Quotes and spaces around a `prefix` or `schema` are part of the name, though `redisLock()` rejects spaces. Removing them moves the
- *   locks, so all servers must be stopped for that.
+ * - A duration without a unit that looks like seconds, such as `'30'`. It counts as milliseconds. The number `waitTime: 30` is an
+ *   exception: its hint comes in the `LockBusyError`, and not at startup.
+ * - Quotes or spaces around a `prefix` or `schema`. They count as part of the name, except that `redisLock()` rejects spaces. Removing them
+ *   changes where the locks are stored, so all servers must be stopped first.
  */
 import { Logger } from '../../utils/logger.js';
 import { maskSettings } from '../../utils/secrets.js';
@@ -23,15 +23,15 @@ const LONG_DURATIONS = [
 
 const DURATIONS = [...LONG_DURATIONS, 'waitTime', 'holdAtLeast', 'ttl', 'retryDelay', 'nodeTimeout'];
 
-/** Numbers that people really mean as milliseconds, for short waits and for the time limits of tests. */
+/** Small durations that get no warning about a missing unit. People really mean these as milliseconds, for short waits and in tests. */
 const USUAL_MILLISECONDS = [50, 100, 200];
 
 /**
- * Warns of bare numbers that look like seconds, minutes or hours: 2, 30 or 3600, but not 0, 500 or 30000.
+ * Warns of durations without a unit that look like seconds, minutes or hours: 2, 30 or 3600, but not 0, 500 or 30000.
  *
- * @param written - the options as the user wrote them, so that `'300ms'` passes
- * @param long - the durations that are also checked as numbers. Code may well mean a short time for the others, so only their text
- *   is checked, which comes from the environment.
+ * @param written - the options before parsing, so that `'300ms'` gets no warning
+ * @param long - the options that are checked even if they are given as numbers. All others are checked only as text, which usually comes
+ *   from the environment. A small number in code may well be meant as milliseconds.
  */
 export function missingUnitWarnings(
   where: string,
@@ -51,9 +51,10 @@ export function missingUnitWarnings(
 }
 
 /**
- * Warns of quotes and spaces around names that say where locks are kept. They stay, because a running deployment has its locks there.
+ * Warns of quotes or spaces around a name that decides where locks are stored, such as a `prefix`. The library doesn't remove them, because
+ * running servers already keep their locks under that exact name.
  *
- * @param names - by option: a name, or a list of them
+ * @param names - for each option, its name or list of names
  */
 export function strayQuoteWarnings(
   where: string,

@@ -7,7 +7,10 @@
  */
 import { LockConfigurationError } from '../lock-error.js';
 
-/** The versions of each package that work, and what to install if the newest is another one. */
+/**
+ * The supported versions of each optional package, for error messages. `install` is the version to suggest if the latest one isn't
+ * suitable.
+ */
 export const OPTIONAL_PACKAGES = {
   '@mikro-orm/core': { works: '6.4 or later' },
   '@nestjs-cls/transactional': { works: '2 or later' },
@@ -25,8 +28,8 @@ export const OPTIONAL_PACKAGES = {
 export type OptionalPackage = keyof typeof OPTIONAL_PACKAGES;
 
 /**
- * Reads an export that some versions lack. With a named import Node would refuse the whole file, and bundlers refuse
- * `namespace.name`, too.
+ * Reads an export that some versions of a package lack. A named import would make Node reject the whole file, and bundlers reject
+ * `namespace.name` too.
  */
 export function exportOf(namespace: object, name: string): unknown {
   return Reflect.get(namespace, name);

@@ -1,13 +1,13 @@
 /**
- * Options as people type them. The environment has only text, so a duration, number, switch or list may be a string.
- * `parseSettings` reads what is unambiguous. It leaves the rest as it is, so that the check of each option refuses it by name.
+ * Parses options that are given as text, as environment variables are: durations, numbers, booleans and lists. Text that can't be parsed is
+ * left as it is, so that the option's validation rejects it by name.
  *
- * An empty text is unset, as `WAIT_TIME=` in a `.env` file is. Addresses, names, prefixes and passwords have no kind here, because
- * their defaults would lock in another place. So an empty `prefix` or password stays empty, and an empty `transaction`, `batch`,
- * `strategy` or `url` is an error.
+ * An empty text, as in `WAIT_TIME=`, counts as unset. That doesn't apply to addresses, names, prefixes and passwords, because falling back
+ * to a default could store the locks somewhere else. An empty `prefix` or password stays empty. An empty `transaction`, `batch`, `strategy`
+ * or `url` is an error.
  *
- * `true`, `yes`, `on` and `1` mean true, and `false`, `no`, `off` and `0` mean false. Switches and choices are case-insensitive. A data
- * source with such a name wins as the value of `transaction` if its ORM knows the name. With a custom data layer, the switch wins.
+ * `true`, `yes`, `on` and `1` mean true, and `false`, `no`, `off` and `0` mean false. Booleans and choices are case-insensitive. If the ORM
+ * has a data source with such a name, `transaction: 'on'` means that data source. With a custom data layer, it means the boolean.
  */
 
 /**
@@ -24,7 +24,7 @@ export type Settings<Options> = {
 /** How the text of an option is read. A list of words means that the text must be one of them, in any letter case. */
 type Kind = keyof typeof READERS | readonly string[];
 
-/** The kind of each option that may be text. */
+/** For each option that may be given as text, the type to parse it to, such as `duration` or `boolean`. */
 export type SettingKinds<Options> = { readonly [Name in keyof Options]?: Kind };
 
 const MILLISECONDS = new Map<string, number>(
@@ -83,7 +83,10 @@ export function withGettersOf<Options extends object>(given: Options, copy: obje
   return Object.setPrototypeOf(copy, inherited) as Options;
 }
 
-/** {@link parseSettings} for a single value. */
+/**
+ * Parses one option if it is text, such as `'30s'` or `'true'`. Empty text becomes undefined. Any value that can't be parsed is returned as
+ * it is.
+ */
 export function parseSetting(value: unknown, kind: Kind): unknown {
   if (typeof value !== 'string') return value;
   const text = unquoted(value);
@@ -98,8 +101,8 @@ export function isUnset(value: unknown): boolean {
 }
 
 /**
- * Parses the option `tls` or `ssl` of a client, which would take the text `'false'` for true. A value without text, or an empty one, is
- * returned as it is.
+ * Parses the option `tls` or `ssl` of a database or Redis client. The client itself would take the text `'false'` for true, also in
+ * `rejectUnauthorized`. Empty text and other values are returned unchanged.
  */
 export function tlsOf(value: unknown): unknown {
   if (typeof value !== 'object' || value === null) return parseSetting(value, 'boolean') ?? value;
@@ -119,8 +122,8 @@ function numberOf(text: string): number | undefined {
 }
 
 /**
- * Parses a duration such as `30s`, `1.5 h` or `1m30s`. Three decimals, as in `5.000s`, are as ambiguous as in {@link numberOf}, and are
- * rejected unless the number begins with a zero.
+ * Parses a duration such as `30s`, `1.5 h` or `1m30s`. Three decimals are rejected, because `5.000s` means five thousand seconds in some
+ * countries. A number that begins with a zero, such as `0.125s`, is unambiguous and accepted.
  */
 function withUnits(text: string): number | undefined {
   let [total, end] = [0, 0];

@@ -8,7 +8,7 @@ interface Select {
   readonly start: number;
   end: number;
   isBeforeUnion: boolean;
-  /** The start and end of each stretch of this SELECT that is not inside further parentheses. */
+  /** The start and end offsets of this SELECT's own text, without the parts in nested parentheses, such as subqueries. */
   readonly pieces: (readonly [number, number])[];
 }
 

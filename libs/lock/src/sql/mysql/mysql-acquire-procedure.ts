@@ -74,9 +74,8 @@ function waitForOwnRow(table: LockTable): string {
 }
 
 /**
- * The mode in which {@link acquireV5Procedure} only waits for a key's existing row, so that an open transaction keeps its other locks. It
- * is sent as NULL in the parameter `way`. No comparison with NULL is true, so the procedure skips all branches that begin, commit or
- * insert.
+ * A mode of {@link acquireV5Procedure} in which it only waits for a key's existing row. It neither begins, commits nor inserts, so an open
+ * transaction keeps its other locks. The mode is sent as NULL in the parameter `way`, which makes the conditions of all those steps fail.
  */
 export const ONLY_WAIT = 'only wait';
 

@@ -22,7 +22,7 @@ export const ON_PRIMARY = 'SELECT 1;';
  */
 const EMPTY_WRITE = 'SELECT FOR UPDATE';
 
-/** Whether the connections of one data source go through Pgpool. */
+/** Detects whether a data source connects through the proxy Pgpool-II, and adapts the library's statements if so. */
 export class Pgpool {
   private state: 'unknown' | 'asked' | 'present' | 'absent' = 'unknown';
 
@@ -53,9 +53,8 @@ export class Pgpool {
   }
 
   /**
-   * Begins a transaction with these statements.
-   *
-   * Unless Pgpool is known to be absent, the separate BEGIN costs one more round trip.
+   * Sends BEGIN, and then the statements. Unless the proxy Pgpool-II is known to be absent, BEGIN is sent separately, which costs one more
+   * round trip.
    */
   begin(begin: string, statements: string, probe: Script | undefined): Statements {
     if (this.isAbsent) return `${begin};${statements}`;
@@ -66,7 +65,7 @@ export class Pgpool {
     };
   }
 
-  /** Keeps these statements, and the rest of their open transaction, on the primary. */
+  /** Prefixes statements with a dummy write, so that Pgpool-II sends them and the rest of their transaction to the primary. */
   asWrite(statements: string): string {
     return this.isAbsent ? statements : `${EMPTY_WRITE};${statements}`;
   }

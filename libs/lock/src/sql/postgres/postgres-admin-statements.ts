@@ -84,8 +84,8 @@ export class PostgresAdminStatements implements AdminStatements {
       AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
   }
 
-  // `_tag` is unused, because the application's own queries don't carry the comment that identifies the connection. Instead, the
-  // transaction's age tells it from a later transaction in a session with the same process id.
+  // Kills a holder's session if its query is still running. The connection's id (`_tag`) can't identify the session here, because the
+  // application's own queries don't carry it. Instead, `age` makes sure that a later transaction with the same process id is spared.
   endWork({ session }: Grant, _tag: string, age: number): string {
     return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
   }

@@ -30,7 +30,7 @@ export const POSTGRES: SqlDatabase = {
     deadlock: ['40P01'],
     unsupported: ['42601'], // a syntax error: the server is too old, or another one that speaks the same protocol
     schema: ['42883', '42P01', '42809', '42703', '42501', '3F000'], // no function, table, sequence, column, right or schema
-    // The text is no such value, a number is out of range, a character does not exist, or not in the database's encoding.
+    // A value in the key doesn't fit its column: wrong format, number out of range, invalid character, or one that the encoding lacks.
     value: ['22P02', '22003', '22021', '22P05'],
   },
   family: 'postgres',
