@@ -25,10 +25,10 @@ export class FollowUp {
   isWaiting = true;
 
   /**
-   * Tracks one `afterCommit()` callback, and adds it to the lists of `owners`, so that those applications' shutdowns wait for it.
+   * Tracks one `afterCommit()` callback, so that a shutdown can wait for it.
    *
-   * If `afterCommit()` is called outside any locked call, `owners` is empty. Inside another `afterCommit()` callback, the new callback then
-   * joins the lists of that other one. Otherwise it is in no list, and no shutdown waits for it.
+   * @param owners - the lists to add the callback to, one for each application with a locked call around `afterCommit()`. If there is none,
+   *   a callback that another callback has registered joins that callback's lists. No shutdown waits for a callback that is in no list.
    */
   constructor(
     owners: FollowUpOwners,
@@ -39,8 +39,8 @@ export class FollowUp {
   }
 
   run<T>(work: () => T): T {
-    // The old `isDue` refers to the calls and transactions around `afterCommit()`. Replacing it lets them be garbage collected, even if a
-    // timer in the callback keeps this object alive for a long time.
+    // Drops the old `isDue` function to free memory, because it refers to all calls and transactions around `afterCommit()`. A timer that
+    // the callback starts could otherwise keep them alive through this object.
     this.isDue = always;
     this.isWaiting = false;
     return running.run(this, work);

@@ -26,8 +26,8 @@ export interface Frame {
   /** The transaction that this entry of the async context stands for, if any: see `ScopeFrame`. */
   transaction?: unknown;
   /**
-   * Set inside `lease.run()` on a lease from `acquire()` or `lead()`, unless the lock is a transaction. If that run ends before the lease
-   * is released, its own success or failure decides whether the `afterCommit()` callbacks inside it run.
+   * The state of the `lease.run()` around this code. If that run ends before the lease is released, the run's success decides whether its
+   * `afterCommit()` callbacks are called. Set only for a lease from `acquire()` or `lead()`, and not with `typeormLock()`.
    */
   readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
   /** True while a strategy acquires or releases a lock: see {@link runAsStoreRequest}. */
@@ -57,16 +57,21 @@ export interface TreeNode {
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /**
-   * Whether this call or transaction no longer counts, so that un-awaited code which began inside it runs as if outside it.
+   * Whether this call or transaction has ended for good. Un-awaited code that began inside it, such as a timer, then counts as outside it.
    *
-   * A call is over once its work has ended and it begins to release its locks. A transaction is over once it is committed, or has ended
-   * without ever having a lock (`Level.isForgotten`). A call that lost its lock and a rolled-back transaction with locks are never over,
-   * because their un-awaited code must still fail.
+   * - A call is over once its work has ended and it begins to release its locks.
+   * - A transaction is over once it is committed. After a rollback, it is over only if it never had a lock (`Level.isForgotten`).
+   *
+   * A call that has lost its lock is never over, and neither is a rolled-back transaction with locks. Their un-awaited code must still
+   * fail.
    */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
-  /** Only for a call, even an ended one: the name of its method, and its application's list of `afterCommit()` callbacks. */
+  /**
+   * Set only for a locked call, and kept after it has ended. `label` is the name of the method. `followUps` is the application's list of
+   * unfinished `afterCommit()` callbacks.
+   */
   readonly label?: string;
   readonly followUps?: FollowUps;
   /** What the code inside this node is currently waiting for. `wait-graph.ts` finds deadlocks with it. */
@@ -90,8 +95,8 @@ export interface CallNode extends TreeNode {
   /** Whether the call's work has ended, or its lease was released by hand. An un-awaited nested call may still keep the locks held. */
   readonly isDone: boolean;
   /**
-   * True if an event listener has made this call, and the call has both a transaction and a key that the code which emitted the event
-   * holds. That code must then not commit without this call.
+   * Whether the code that emitted an event must not commit without this call. True if this call comes from a listener of that event, has a
+   * transaction, and needs a key that the emitting code holds.
    */
   readonly commitsWithSender?: boolean;
   /** Resolves when the call's work has ended. */
@@ -108,8 +113,8 @@ export interface Sender {
   /** The arguments of the event. */
   readonly event: readonly unknown[];
   /**
-   * Set while `emitAsync()` waits for its listeners, which then count as a part of the emitting code. If the emitting code is itself a
-   * listener, `outer` is the sender of that listener's event.
+   * Set while `emitAsync()` awaits its listeners. The listeners then count as a part of the emitting code. If the emitting code is itself a
+   * listener of an earlier event, `outer` is the code that emitted that earlier event.
    */
   awaiting?: { readonly outer: Sender | undefined } | undefined;
 }

@@ -27,8 +27,8 @@ export function startMinimumHold(granted: GrantedLock, holdAtLeast: number): () 
 }
 
 /**
- * Whether the `holdAtLeast` of earlier calls outlasts this call's `waitTime`, so that the call would time out if there were no transaction.
- * A call that would get the key within its `waitTime` may have the key at once.
+ * Whether a call must fail as busy because of the `holdAtLeast` of earlier calls in the same transaction. That is so if the key stays
+ * blocked for longer than the call's `waitTime`. If the block ends sooner, the call gets the key at once, without waiting.
  */
 export function isBlockedByMinimumHold(granted: GrantedLock, waitTime: number, limit = 1): boolean {
   const lasting = minimumHoldEnds.get(granted)?.filter(({ at }) => at > performance.now() + waitTime);

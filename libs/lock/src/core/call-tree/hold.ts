@@ -34,11 +34,11 @@ export interface PendingCommit {
   /** Resolves once it is known whether the transaction was committed or rolled back. */
   decided(): Promise<void>;
   /**
-   * Milliseconds since the transaction's last query, for the warning about a stalled transaction. Defined only while the transaction's code
-   * could be waiting for a query that the library can't see.
+   * Milliseconds since the transaction's last query, for the warning about a stalled transaction. Undefined unless the code inside the
+   * transaction could be stuck in a query that the library can't see, such as one on another connection.
    */
   readonly stalledFor?: number | undefined;
-  /** For messages: the object through which this ORM sends queries into the transaction, as in "the manager of that transaction". */
+  /** How a warning names the object that sends queries into a transaction of this ORM, such as "the manager of that transaction". */
   readonly wording?: { readonly handle: string };
 }
 
@@ -64,13 +64,13 @@ export class Hold implements TurnTaker {
   /** The transaction that this lock protects. If that transaction's commit is under way, the release waits for the commit. */
   transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
-  /** Called if the call gives up the key before {@link markUsed}, as when it could not get another of its keys. */
+  /** Called if the call gives up this lock without having run its method, for example because it could not get another of its keys. */
   onUnused: (() => void) | undefined;
   /** The queue that makes nested calls which reuse this lock run one at a time. */
   turns: TurnQueue | undefined;
   /**
-   * Nested calls with a `limit` that reuse this lock run in parallel. If they in turn make exclusive nested calls for the same key, this
-   * queue makes those run one at a time.
+   * The queue for exclusive calls that are two levels down. Nested calls with a `limit` reuse this lock in parallel. If they in turn make
+   * exclusive calls for the same key, this queue makes those calls run one at a time.
    */
   private upgrades: TurnQueue | undefined;
   /** The queue in which this nested call waits until parallel calls that reuse the same outer lock are done. */
@@ -156,9 +156,9 @@ export class Hold implements TurnTaker {
       loan.turnLimit = this.turnLimit;
       return loan;
     }
-    // Decides whether the nested call may run in parallel with other calls that reuse this lock. If the lock is held with a `limit`, the
-    // store has granted only one permit, so calls that get that permit from a transaction run one at a time. (Calls nested in the holder
-    // itself have returned above.) If the lock is exclusive, nested calls with a `limit` may run together.
+    // Decides whether the nested call may run in parallel with other calls that reuse this lock:
+    // - If the lock is exclusive, nested calls with a `limit` may run together.
+    // - If a transaction holds the lock with a `limit`, its calls run one at a time, because the store counts them as one holder.
     loan.turnLimit = isShared ? undefined : limit;
     if (loan.turnLimit !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
     loan.queueAt(this.turns, turnOptions);
@@ -188,7 +188,7 @@ export class Hold implements TurnTaker {
     return this.withBorrowers().flatMap((hold) => (hold.isLeft ? [] : [hold.owner]));
   }
 
-  /** Called once the call has all its locks. `holdAtLeast` keeps a key blocked after the release only if the lock was marked as used. */
+  /** Records that the call has got all its locks, and will run. Only then does `holdAtLeast` keep the key blocked after the release. */
   markUsed(): void {
     this.first.isUsed = true;
     this.onUnused = undefined;
@@ -248,8 +248,8 @@ export class Hold implements TurnTaker {
 
   private async returnToLender(lender: Hold): Promise<void> {
     lender.borrowers?.delete(this);
-    // If the outer call is done already, its last nested call gives up the key for it. This happens in a later microtask, because a long
-    // chain of un-awaited calls would otherwise overflow the stack.
+    // If the outer call has finished before its nested calls, the last nested call releases the outer call's lock. That happens in a later
+    // microtask, because a long chain of un-awaited calls would otherwise overflow the stack.
     if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
     this.notifyEnded();
   }

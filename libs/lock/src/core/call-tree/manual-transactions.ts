@@ -6,15 +6,16 @@
  *     begin ── a call takes a key ── the call uses the transaction ── the key is kept until its end
  *                                 └─ the call ends without that ───── the key is released
  *
- * The next call for a kept key must not wait for its own transaction. So beginning the transaction adds a {@link ManualTransactionNode} to
- * the caller's async context, and the calls under that node take turns at one hold. Without the node, no key is kept.
+ * A later call for a kept key must not wait for its own transaction. So TypeORM's `startTransaction()` puts a marker, a
+ * {@link ManualTransactionNode}, into the async context. The calls that see the marker share one lock per key, and run one at a time.
+ * Without the marker, as with other ORMs, no key is kept.
  *
- * Only TypeORM's `startTransaction()` adds the node. The node is **certain** if the query runner was connected before, or if `save()`
- * begins the transaction, because an `await` has then come before the begin. Otherwise the node may also leak to callers that are no part
- * of the transaction (see `enterFrame`). An uncertain node is only a hint:
+ * The marker can leak to callers that are no part of the transaction (see `enterFrame`). An `await` before the begin prevents that. There
+ * was such an `await` if the query runner was connected before, or if `save()` begins the transaction. The marker is then **certain**.
+ * Any other marker is only a hint:
  *
- * - A call inside another transaction doesn't borrow a key through the node.
- * - A borrower that has not used the transaction can't join it. The data layer rejects the borrower's queries that would miss the
+ * - A call inside another transaction doesn't reuse a kept lock.
+ * - A call that reuses a kept lock, but has not used the transaction, can't join it. Its queries are rejected if they would miss the
  *   transaction's writes.
  *
  * Read `enterManualTransaction` first, then `acquireThroughManualNode` in `reentrancy.ts`, and then `ManualTransactionNode.keep`.
@@ -51,8 +52,8 @@ const keptHolds = processGlobal('kept-by-hand', () => new Set<Hold>());
 export class ManualTransactionNode implements TreeNode {
   readonly kind = 'mark';
   /**
-   * True only during the synchronous code that began the transaction, until the next microtask. `enterManualTransaction` uses it to
-   * recognize transactions that one loop begins side by side.
+   * True from the `startTransaction()` call until the next microtask. If another transaction begins in that time, as in a loop,
+   * `enterManualTransaction` treats the two as parallel, and not as nested.
    */
   isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
@@ -85,8 +86,8 @@ export class ManualTransactionNode implements TreeNode {
   }
 
   /**
-   * If a call got its lock by sharing it with the other calls in this transaction, directly or through an outer call, returns the state of
-   * that shared key. Otherwise undefined.
+   * If the given lock is one that the calls in this transaction share, returns the state of its key. That includes a shared lock which a
+   * call got through an outer call. Otherwise returns undefined.
    */
   lenderOf({ granted }: Hold): SharedKey | undefined {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
@@ -104,8 +105,8 @@ export class ManualTransactionNode implements TreeNode {
     if (shared === undefined || hold === undefined) return undefined;
     const { key } = hold.granted;
     transaction.expectLock(call, key);
-    // Fails the transaction if the lock is lost. The signals include the call's `holdAtMost`, which must free the key even if the method
-    // hangs.
+    // Rolls the transaction back if the lock is lost. The same happens when the call exceeds `holdAtMost`, because the key must then be
+    // freed even if the method hangs.
     if (failsWithIt) transaction.onEnd(transaction.dependOn(() => loan.signals));
     if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
       return shared.keeping ?? Promise.resolve();
@@ -167,8 +168,8 @@ export function enterManualTransaction(
 }
 
 /**
- * The transactions of `startTransaction()` that the code in an async context belongs to: for each data source, only the innermost open one.
- * Transactions that are begun side by side, as in `Promise.all`, show up in each other's async contexts, but must not share keys.
+ * Finds the open transactions of `startTransaction()` that the code in an async context belongs to. Only the innermost one of each data
+ * source counts. The others may have leaked in from parallel code, as in `Promise.all`, and their locks must not be reused.
  */
 export function manualNodesAround(frame: Frame | undefined): readonly ManualTransactionNode[] {
   const manualNodes: ManualTransactionNode[] = [];

@@ -52,7 +52,7 @@ export interface NestedKeyRequest {
   readonly ignoresLoss: boolean;
   /** The async context of the code that made the call, which shows the locked calls and transactions around it. */
   readonly frame: Frame | undefined;
-  /** Set once a transaction around the call has taken over the request, in order to keep the key. */
+  /** Set if the lock is requested on behalf of this transaction around the call, which will keep the lock until it ends. */
   readonly requestedBy?: TransactionScope;
   /** Is told whether the release failed, if a transaction keeps the lock after the call has ended. */
   readonly releaseListener: HoldListener;
@@ -84,11 +84,11 @@ function isLender(node: TreeNode): node is Lender {
 }
 
 /**
- * Gets a key for a nested call: reuses the lock of the nearest caller that holds the key, or else acquires the key from the store. The call
- * may still have to wait for parallel calls that reuse the same lock (`Hold.takeTurn`).
+ * Gets a key for a nested call. Reuses the lock of the nearest outer call that holds the key, or else acquires the key from the store. The
+ * call may still have to wait for parallel calls that reuse the same lock (`Hold.takeTurn`).
  *
- * If the call is inside an open transaction, the transaction keeps the key until it ends, because the next holder must read what was
- * written. A new lock with `limit` or `shared` is kept only by a transaction that a locked call began.
+ * Inside an open transaction, the lock lasts until the transaction ends, because the next holder must read what was written. The exception
+ * is a new lock with `limit` or `shared` in a transaction that the application has begun itself.
  */
 export async function acquireNested(
   innermost: Frame | undefined,
@@ -106,21 +106,22 @@ export async function acquireNested(
         acquireForManualNode(shared, outer, request, owner),
       );
   }
-  // Nothing around the call has the key, so the call gets its own lease, signal and fencing token, even with `limit` or `shared`.
+  // No outer call or transaction holds the key or has to keep it, so the call gets a lock of its own from the store. That includes calls
+  // with `limit` or `shared`.
   return new Hold(await request.acquireFromStore(), owner);
 }
 
 /**
- * Lets a nested call reuse a lock that is held already. The call's `holdAtLeast` applies if a transaction keeps the lock, but not if an
- * outer locked call holds it.
+ * Lets a nested call reuse a lock that an outer call or a transaction already holds. If a transaction holds the lock, this function also
+ * enforces `holdAtLeast`. If an outer locked call holds it, the nested call's `holdAtLeast` is ignored.
  */
 function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }: NestedKeyRequest): Hold {
   if (turn.isHeldByCaller) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
   const { granted } = lender;
   if (isBlockedByMinimumHold(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
   const loan = lender.lendTo(owner, limit, turn);
-  // The time of `holdAtLeast` starts at once, before the method runs, because a parallel call may come next. If this call can't get another
-  // of its keys, it never runs, and `onUnused` cancels that time.
+  // Blocks the key for `holdAtLeast` right now, before the method runs, because a parallel call may request the key next. `onUnused` lifts
+  // the block if this call never runs, as when it can't get another of its keys.
   if (holdAtLeast > 0 && limit !== Infinity) loan.onUnused = startMinimumHold(granted, holdAtLeast);
   return loan;
 }
@@ -130,8 +131,8 @@ function shouldKeep(transaction: TransactionScope, request: NestedKeyRequest): b
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(request.strategy)?.get(request.turn.key)?.hold !== undefined)
     return true;
-  // The transaction needn't keep a key that an outer locked call holds, if this call is an `acquire()` or has a `limit`. Such a call
-  // doesn't exclude the other nested calls for the key, so keeping it would protect nothing.
+  // If an outer locked call holds the key, the transaction keeps it only to shut out other nested calls until the commit. A nested
+  // `acquire()`, or a call with a `limit`, doesn't shut them out anyway, so the key is not kept for those.
   if (request.turn.isHeldByCaller && (request.call.isReleasedByCaller || request.limit !== undefined))
     return false;
   return request.limit === undefined || transaction.begunBy === 'lock';
@@ -152,8 +153,8 @@ async function acquireThroughTransaction(
   if (!turn.isHeldByCaller && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, request);
   const requester: TurnTaker = { turnLimit: undefined, users: () => [call] };
-  // A lock of `typeormLock()` ends when a savepoint around its call is rolled back. So calls can't share such a lock, and each call sends
-  // its own request to the store.
+  // Normally only one call in a transaction requests the key from the store, and the others reuse its lock. With `typeormLock()`, each call
+  // sends its own request, because that lock ends if the savepoint of the call that took it is rolled back.
   const isOnlyRequester = turn.isHeldByCaller || strategy.locksInTransaction !== true;
   if (isOnlyRequester && !kept.requestQueue.tryEnter(requester))
     await kept.requestQueue.enter(requester, turn, () => []);
@@ -193,8 +194,8 @@ async function acquireAndKeep(
     await hold.leave();
     throw error;
   }
-  // If the lock lives in the transaction, as with `typeormLock()`, the database keeps it until the end, so the library needn't. The
-  // transaction's calls for this key only have to run one at a time.
+  // `typeormLock()` locks inside the transaction, so the database keeps the lock until the transaction ends, and the library needn't. The
+  // library only has to make the transaction's calls for this key run one at a time.
   if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, request.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
@@ -204,15 +205,16 @@ async function acquireAndKeep(
   const manualNode =
     manualNodeOf(transaction) ??
     manualNodesAround(request.frame).find((each) => each.transaction === transaction);
-  // In a transaction of `startTransaction()`, later calls reuse this lock. That doesn't apply if an outer locked call holds the key,
-  // because that call still uses it.
+  // If the transaction was begun with `startTransaction()`, offers this lock to the later calls in it. A lock that belongs to an outer
+  // locked call is not offered, because that call still uses it.
   if (!request.turn.isHeldByCaller) manualNode?.shareKeptHold(hold);
   return lend(hold, owner, request);
 }
 
 /**
- * Whether a call inside a transaction of `startTransaction()` must share one lock with the other calls there, because the transaction keeps
- * the key or may keep it later. Never for a lock that is itself a transaction, because such a lock has its own connection.
+ * Whether a call must share its lock with the other calls inside a transaction of `startTransaction()`. Such a transaction may keep the
+ * lock until its end, and the other calls would otherwise wait for their own transaction. A lock of `typeormLock()` is never shared in this
+ * way, because it has its own connection.
  */
 function shouldShare(
   manualNode: ManualTransactionNode,
@@ -277,9 +279,10 @@ async function acquireForManualNode(
 }
 
 /**
- * Gets a key for a transaction from the calls and transactions around it, or from the store. A transaction of `startTransaction()` shares
- * the lock with all its calls, even if the requesting call is outside the transaction's async context, and was only passed the query
- * runner.
+ * Acquires a key for a transaction: reuses a lock of the calls and transactions around it, or else asks the store.
+ *
+ * If the transaction was begun with `startTransaction()`, the lock is shared with all its other calls. That holds even if the requesting
+ * call is outside the transaction's async context, and only got the query runner as an argument.
  */
 function acquireFromOuterFrames(
   { transaction, outer }: ScopeFrame,
@@ -303,7 +306,8 @@ interface KeptLock {
    */
   hold: Hold | undefined;
   /**
-   * Whether a call in this transaction has already got the key. Later calls then skip the check for an outdated snapshot (`noteNewLock`).
+   * Whether a call in this transaction has already got the key. Only the first such call checks whether the transaction may have read
+   * outdated rows before it had the lock (`noteNewLock`).
    */
   wasAcquired: boolean;
 }

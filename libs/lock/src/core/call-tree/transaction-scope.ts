@@ -26,8 +26,8 @@ export interface TransactionScope extends PendingCommit {
   readonly hasEnded: boolean;
   end(isCommitted: boolean): Promise<void>;
   /**
-   * Whether one of the values, such as a call's arguments, is a `tx` or entity manager of this transaction. Undefined if none is needed,
-   * because the library itself sends the queries into the transaction.
+   * Whether one of the values, such as a call's arguments, is a `tx` or entity manager of this transaction. Undefined if the library itself
+   * routes queries into this transaction, so that a call needs no such argument.
    */
   isAmong(values: readonly unknown[]): boolean | undefined;
   /** Called when a call inside the transaction is about to request a lock. */
@@ -40,8 +40,8 @@ export interface TransactionScope extends PendingCommit {
    */
   adviceSince(time: number): string | undefined;
   /**
-   * Called when a call inside the transaction has got a lock that another call may have held since the transaction began. Rows that the
-   * transaction has already read may then be outdated.
+   * Checks whether the transaction may be working with outdated rows. Called when a call inside the transaction has just got a lock. The
+   * lock's previous holder may have changed rows that the transaction had already read.
    */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /**
@@ -56,16 +56,20 @@ export interface TransactionScope extends PendingCommit {
   /** Makes the transaction's commit wait until the nested locked calls around the running code have ended. */
   waitForRunningCalls(): void;
   /**
-   * Rolls the transaction back at once, although its code is still running. Does nothing once the commit is under way. If the ORM has no
-   * data layer, the library can't roll back, so the transaction only counts as rolled back.
+   * Rolls the transaction back at once, although its code is still running. Does nothing once the commit is under way. If the library only
+   * observes the ORM's transactions, it can't roll back, and just treats the transaction as rolled back.
    */
   fail(cause: Error): void;
-  /** Resolves after the transaction has ended, to whether the writes that `call` made in `node`, such as a savepoint, were stored. */
+  /**
+   * Resolves after the transaction has ended, to whether a call's writes were stored. `node` is the part of the transaction in which the
+   * writes were made, such as a savepoint.
+   */
   outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
 }
 
 /**
- * What became of a call's writes. With `doubt`, the transaction was committed, but these writes may have been undone. The text says why.
+ * Whether a call's writes were stored in the database, or undone. `doubt` means that the transaction was committed, but these writes may
+ * have been undone anyway. Its value is the reason, as text.
  */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
@@ -75,7 +79,10 @@ export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
  */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
-  /** True for the transaction's outermost entry in the async context: the code further out is outside the transaction. */
+  /**
+   * True if this is where the transaction begins in the async context, so that all code further out is outside the transaction. False for a
+   * savepoint inside it.
+   */
   readonly isEntry: boolean;
 }
 

@@ -15,8 +15,8 @@ export interface TurnOptions {
   readonly label: string;
   readonly waitTime: number;
   /**
-   * Whether an outer locked call holds the key. The nested call then never gets a `LockBusyError`. It fails only in a deadlock, or if the
-   * call before it makes no progress for 30 s, or for `waitTime` if that is longer.
+   * Whether an outer locked call holds the key. If so, the nested call waits for parallel calls without a time limit, and never gets a
+   * `LockBusyError`. It fails only in a deadlock, or if the call ahead of it makes no progress for 30 s (or for a longer `waitTime`).
    */
   readonly isHeldByCaller: boolean;
   readonly signal: AbortSignal | undefined;
@@ -71,8 +71,8 @@ export class TurnQueue {
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
     const forget = noteWait(currentFrame(), wait);
     const check = (): void => {
-      // Measures for how long the call that is using the key has started no query and no locked method. If that lasts, the call may be
-      // awaiting the very call that waits here, so this wait fails.
+      // Detects a deadlock. The call that is using the key may be awaiting the call that waits here. The sign of that is a standstill: the
+      // call with the key has started no query and no locked method for a long time.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
       if (standstill > Math.max(MAX_STANDSTILL_MS, options.waitTime))
         stuck.abort(standstillError(options, standstill));

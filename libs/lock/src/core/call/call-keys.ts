@@ -92,9 +92,10 @@ export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy,
 }
 
 /**
- * Checks a call with `holdAtLeast` whose key names a table row.
+ * Rejects `holdAtLeast` for a key that `typeormLock()` maps to a table row by a text column. The database may find the same row for `'Ann'`
+ * and `'ann'`, but `holdAtLeast` would block only one spelling, so the method could run twice.
  *
- * @throws {LockConfigurationError} the row is found by a text column, so the call would run once for `'Ann'` and again for `'ann'`.
+ * @throws {LockConfigurationError} the row is found by a text column.
  */
 export function checkRowHold(label: string, strategy: RowStrategy, key: string): void {
   const column = strategy.textColumnOf?.(resourceOf(key));

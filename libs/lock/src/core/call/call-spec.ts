@@ -19,7 +19,7 @@ export interface CallSpec {
   readonly args?: readonly unknown[];
   /** Cancels the wait for the locks when it aborts. */
   readonly signal?: AbortSignal;
-  /** Set by `observe()`, which switches the option `transaction` off by itself. */
+  /** True for a call of `LockService.observe()`. Its `transaction: false` was set by the library, and not by the user. */
   readonly isStream?: boolean;
   /** Present for a method with `batch`, whose call may share a run with other calls. */
   readonly batch?: BatchPart;
@@ -29,7 +29,9 @@ export interface CallSpec {
   readonly wait?: EventWait;
   /** Whether the method has `@ExclusiveJob` or a schedule. Undefined unless the method has `whenBusy: 'skip'`. */
   readonly isJob?: boolean | undefined;
-  /** Whether this is a job's call whose keys count as the same at every run: see `FixedKeys`. */
+  /**
+   * True for a scheduled job that seems to use the same few keys at every run. A store may keep extra state for such keys: see `FixedKeys`.
+   */
   readonly hasFixedJobKeys?: boolean;
   /**
    * Present when a scheduled job runs a scheduled time that this server has taken, so that no other server will. Resolves to whether the
@@ -68,11 +70,11 @@ export interface BatchMethod {
 export interface BatchPart {
   readonly method: BatchMethod;
   readonly self: object;
-  /** The arguments before the list. */
+  /** The call's arguments without the last one, which is the list of items. */
   readonly otherArgs: readonly unknown[];
-  /** The list, as it was when the call was made. */
+  /** The list that the caller has passed as the last argument. It is a copy, so later changes to that list have no effect. */
   readonly items: readonly unknown[];
-  /** Called just before the method runs with these items. */
+  /** Called just before the batch that includes this call runs the method. */
   readonly onBegin?: () => void;
 }
 

@@ -49,7 +49,7 @@ export interface HoldingCall extends CallNode {
 /** The period in which a call that held its locks waited for a pooled connection, by `performance.now()`. */
 export interface PoolWait {
   readonly from: number;
-  /** Infinity while the call is still waiting. */
+  /** When the call got its connection. Infinity while the call is still waiting for one. */
   to: number;
 }
 

@@ -6,7 +6,7 @@ import type { TimeLimit } from '../call-tree/hold-at-most-timer.js';
 import type { HoldingCall } from './holding-call.js';
 
 /**
- * The call behind a {@link Lease}.
+ * The locked call that a {@link Lease} stands for. The lease's methods and getters delegate to it.
  *
  * @internal
  */
@@ -110,9 +110,10 @@ export class Lease implements AsyncDisposable {
   }
 
   /**
-   * Runs work inside the lock. Calls that it makes can take the same lock again, and its queries join the lock's
-   * transaction where there is one. It also rejects if that transaction will be rolled back, because the lease has ended before
-   * the work, or other work inside it has failed.
+   * Runs work inside the lock. Calls that the work makes can take the same lock again.
+   *
+   * If the lock has a transaction, as with `typeormLock()`, the work's queries join it. `run` then also rejects if that transaction will be
+   * rolled back. That happens if the lease ends before the work does, or if other work inside the lease has failed.
    */
   run<T>(work: () => Promise<T>): Promise<T> {
     return this.call.run(work);
@@ -134,15 +135,17 @@ export class Lease implements AsyncDisposable {
     return this.release();
   }
 
-  /** The `holdAtMost` timers of this lease, and of the outer leases that it borrows from. */
+  /** The timers that end this lease when `holdAtMost` is over: its own, and those of the outer calls whose locks it reuses. */
   private get timeLimits(): readonly TimeLimit[] {
     return this.call.holds.flatMap(({ timeLimits }) => timeLimits);
   }
 }
 
 /**
- * The lease that the running method is inside: the innermost one, or the one that holds `key`. It may be lost. Undefined outside
- * every lock, and in an un-awaited call that outlived its lock. There `currentLease()?.assertHeld()` passes, and `assertLocked()` throws.
+ * Returns the lease of the lock that the running code is inside: the innermost lock, or the one on `key`. That lock may have been lost.
+ *
+ * Returns undefined outside every lock, and in un-awaited code that has outlived its lock. So `currentLease()?.assertHeld()` passes in
+ * those places. Use `assertLocked()` to throw there.
  *
  * @publicApi
  */

@@ -23,8 +23,9 @@ export function withMissingRow(error: Error, row: MissingRow): Error {
 }
 
 /**
- * Records that the application's `notFound` error is thrown in place of a `LockError`. The calls around the running code then roll back,
- * even if their `noRollbackFor` lists the error's class. Otherwise a transfer to a missing account would commit its first half.
+ * Marks an error from the application's option `notFound`, which is thrown if the table row that a key names doesn't exist. All outer
+ * locked calls then roll back, even if their `noRollbackFor` lists the error's class. Otherwise a transfer to a missing account would
+ * commit its first half.
  */
 export function inPlaceOfLockError(error: Error): Error {
   for (const call of callsAround()) (call.notFoundErrors ??= new Set()).add(error);

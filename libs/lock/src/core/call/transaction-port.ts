@@ -35,11 +35,11 @@ export interface Coordinator {
    */
   isGivenTransaction(call: CallSpec): boolean;
   /**
-   * Runs `start` inside the transaction whose `tx` or entity manager the call has as an argument. Without such an argument, `start` runs in
-   * the current context. Never begins a transaction.
+   * Runs `start` inside the transaction that the call was given as an argument, such as a `tx` or entity manager. Without such an argument,
+   * `start` runs in the current context. Never begins a transaction.
    *
-   * @param isTransactional - called if the manager is only a property of an argument, as in `addItem({ manager }, id)`. Only a
-   *   transactional call joins the transaction then.
+   * @param isTransactional - whether the call wants a transaction. If the manager is only a property of an argument, as in `addItem({
+   *   manager }, id)`, only a call that wants a transaction joins it.
    */
   place<T>(
     call: CallSpec,
@@ -57,7 +57,7 @@ export interface Coordinator {
   transactionsOf(call: HoldingCall): CallTransactions;
 }
 
-/** What the data layer of a transaction does for the method that runs in it. */
+/** Hooks through which the adapter of an ORM prepares its transaction for the locked method that runs in it. */
 export interface MethodHooks {
   /**
    * Called just before the locked method runs, once the call has written its fencing tokens, and no longer waits for parallel nested calls
@@ -69,8 +69,8 @@ export interface MethodHooks {
 /** Runs, commits and rolls back the transactions of one locked call. */
 export interface CallTransactions {
   /**
-   * For `transaction: true`: begins or joins a transaction, writes the fencing tokens, and runs the work. Commits the transaction if this
-   * call began it.
+   * Runs the work of a call with `transaction: true`. First begins or joins a transaction, and writes each lock's fencing token, the number
+   * by which the database rejects an outdated holder. Commits the transaction if this call began it.
    */
   runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T>;
   /** For a lock that is a transaction, as with `typeormLock()`: runs work in that transaction. Call it inside `lease.transaction.run()`. */
@@ -82,27 +82,34 @@ export interface CallTransactions {
    * point on are undone, and not those that the other calls made while this call waited.
    */
   noteTurns(): Promise<void> | undefined;
-  /** For locks that are transactions: waits for the un-awaited work in the first of those transactions. */
+  /**
+   * Waits for the un-awaited work in the database transaction that the call's lock was taken in, as with `typeormLock()`. If the call has
+   * several such transactions, only the first is awaited.
+   */
   settle(): Promise<void> | undefined;
   /** Called when the locked method has thrown. Waits for the un-awaited queries that would be rejected after the rollback. */
   beforeRollback(): Promise<unknown> | undefined;
   /** For locks that are transactions, as with `typeormLock()`: commits the transaction of each given lock, in the given order. */
   commit(holds: readonly Hold[]): Promise<void>;
   /**
-   * Called after the transactions of the call's locks have ended. If the transaction of a custom strategy was not committed, this releases
-   * the locks that nested calls took inside it. A transaction of `typeormLock()` releases such locks itself.
+   * Cleans up after a custom strategy that locks inside a database transaction. Called when that transaction has ended. If it was not
+   * committed, this releases the locks that nested calls took inside it. `typeormLock()` does that itself.
    */
   end(): Promise<void> | undefined;
   /** Whether the call's work has sent a write that would be rolled back if the call failed. */
   readonly hasWritten: boolean;
   /**
-   * For a call that has committed or released its savepoint: finds out whether another rollback undid the call's writes anyway. Resolves to
-   * `inside` if savepoints inside the call have undone all its writes, and to `around` if the outer transaction undoes them.
+   * Finds out whether a call's writes were rolled back although the call itself did not roll back. Resolves to `inside` if savepoints
+   * inside the call have undone all its writes, and to `around` if an outer transaction undoes them. Use it after the call has committed,
+   * or has released its savepoint.
    */
   otherRollback(): Promise<'inside' | 'around' | undefined>;
   /** If the call's lock is a transaction and that transaction has failed: the error that made it fail. */
   readonly failure: Error | undefined;
-  /** Returns the error that the caller gets. The error of a lost lock is extended if all the call's work was certainly rolled back. */
+  /**
+   * Returns the error that the call rejects with. If a lost lock has certainly rolled back all the call's work, the `LockLostError` says so
+   * (`isRolledBack`).
+   */
   explain(error: unknown): unknown;
 }
 
@@ -112,8 +119,8 @@ export function dataSourceOf({ transaction }: ResolvedLockOptions): string | und
 }
 
 /**
- * Whether a call has `transaction: false` without needing it. The one case that needs it is `whenUnavailable: 'run'` in a module whose
- * defaults ask for a transaction.
+ * Whether a call sets `transaction: false` without being forced to. Only one case forces it: the module's defaults ask for a transaction,
+ * and the call has `whenUnavailable: 'run'`, which can't be combined with a transaction.
  */
 export function isNeedlessOptOut(options: LockOptions, defaults: ApplicationDefaults | undefined): boolean {
   const mayRunUnlocked = (options.whenUnavailable ?? defaults?.whenUnavailable) === 'run';

@@ -1,7 +1,7 @@
 /**
- * Warns when many `afterCommit()` callbacks wait for one long call. A job without a transaction may commit step by step, but the
- * `afterCommit()` of each step waits until the job releases its lock. Each waiting callback takes about 10 KB, and a crash loses them all.
- * The callbacks can't run earlier, because a callback may need the job's key.
+ * Warns when many `afterCommit()` callbacks pile up inside one long locked call. For example, a locked job commits thousands of small
+ * transactions, and each registers a callback. No callback runs until the job releases its lock, because a callback may need the same lock.
+ * Meanwhile each callback takes about 10 KB, and a crash loses them all.
  */
 import { Logger } from '../../utils/logger.js';
 import type { CallNode } from '../call-tree/frames.js';

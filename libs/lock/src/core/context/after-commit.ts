@@ -14,9 +14,12 @@ import { checkWork, outsideLocks } from './outside-locks.js';
 import { afterUnlockedCalls } from './unlocked-test-calls.js';
 
 /**
- * Runs work after the outermost commit and release, as {@link outsideLocks} does, and never after a rollback. Without a
- * transaction it runs after a successful call. With neither a lock nor a transaction, it runs at once. The call doesn't wait for it.
- * Its error is logged. A shutdown waits up to three seconds for the work of the application's locked calls.
+ * Runs work once the outermost transaction is committed and the locks are released. The work never runs after a rollback.
+ *
+ * In a locked call without a transaction, the work runs once that call succeeds. With neither a lock nor a transaction, it runs at once.
+ *
+ * The work runs with no lock and no transaction, as in {@link outsideLocks}. The call doesn't wait for it, and its error is logged. A
+ * shutdown waits up to three seconds for work that the application's locked calls have registered.
  *
  * @example
  * ```ts
@@ -41,8 +44,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const delays: Promise<Outcome>[] = [];
   const owners = new Map<FollowUps, string>();
   /**
-   * How many entries of `pending` decide whether the callback runs: those up to the outermost transaction. A commit stands, even if a call
-   * around the transaction fails later.
+   * `pending` lists the calls and transactions around `afterCommit()`, the innermost first. Only this many of them must succeed for the
+   * callback to run: those up to the outermost transaction. If a call further out fails, the writes stay committed.
    */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
@@ -54,9 +57,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
       deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isManualNode(node)) {
-      // A transaction of `startTransaction()` is open in this async context. If `afterCommit()` was called inside a locked call, that
-      // transaction counts only once it has a lock, as after the call has sent a query through it. Otherwise the call's own outcome
-      // decides.
+      // A transaction of `startTransaction()` is open in this async context, but a locked call inside it may not be using it. So for a
+      // callback from a locked call, the transaction counts only if it has a lock, as it does once the call has sent a query through it.
+      // Otherwise the call's own success decides whether the callback runs.
       const isOwn = pending.length === 0 || node.transaction.hasLocks;
       if (
         deciding === undefined &&
@@ -65,15 +68,15 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
         !node.transaction.isOfTest
       ) {
         const outcome = node.transaction.outcomeOf(node, holder);
-        // If the library isn't certain that this code belongs to the transaction, the transaction's end only delays the callback. The
-        // transaction may come from another branch of a `Promise.all`, so its rollback must not drop the callback.
+        // A transaction of `startTransaction()` can leak into this async context from another branch of a `Promise.all`. If that is
+        // possible (not `isCertain`), the callback waits for the transaction's end, but a rollback doesn't cancel the callback.
         if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
         else delays.push(outcome);
       }
     } else if (isCall(node)) {
       const isOuterRun = run?.hasEnded === false && pending.at(0)?.call === node;
-      // A leader may hold its lease for days. So the `afterCommit()` of a call inside a lease of `lead()` or `acquire()` doesn't wait for
-      // that lease.
+      // The callback normally waits for all locked calls around it. An outer lease from `lead()` or `acquire()` is skipped, because it may
+      // be held for days.
       if (!node.isReleasedByCaller || pending.length === 0 || isOuterRun)
         pending.push({
           outcome: node

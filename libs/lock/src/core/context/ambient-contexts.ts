@@ -7,7 +7,10 @@ import type { Frame } from '../call-tree/frames.js';
 
 /** The locked call for which {@link AmbientContext.place} looks for a transaction. */
 export interface PlacedCall {
-  /** Whether the call handles an event. The code that emitted the event may not wait for the call. */
+  /**
+   * Whether the locked method is an event handler. The code that emitted the event may not await the handler, so the handler doesn't join
+   * that code's transaction by itself.
+   */
   readonly isEvent: boolean;
   /** `place` sets this flag if the call is inside a transaction whose commit or rollback the library would not notice. */
   mayBeUnseen: boolean;
@@ -24,22 +27,23 @@ export interface AmbientContext {
    */
   leave<T>(work: () => T, from?: Frame): T;
   /**
-   * Finds a transaction of the other library around the running code or among a locked method's arguments, and returns a function that runs
-   * work in it. Returns undefined if there is no transaction, or if the lock library's own async context shows it already. The method is
-   * needed only for a library whose transactions don't show there by themselves.
+   * Finds a transaction of the other library that a locked call should join: around the running code, or among the method's arguments.
+   * Returns a function that runs work in that transaction. Returns undefined if there is none, or if the lock library knows of it already.
+   *
+   * A library needs no such method if the lock library learns of all its transactions anyway.
    */
   place?(args: readonly unknown[], call?: PlacedCall): Placement | undefined;
 }
 
 /**
- * The async contexts of other libraries, such as nestjs-cls and MikroORM, that `outsideLocks()` must leave. They are listed apart from the
- * lock library's own context, because they may still return a transaction that has ended.
+ * The registered async contexts of other libraries, such as nestjs-cls and MikroORM. `outsideLocks()` must leave each of them. Leaving only
+ * the lock library's own context is not enough, because those libraries could still hand out a transaction that has ended.
  */
 export const ambientContexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /**
- * The async contexts of other libraries in which a locked call must look for a transaction (`place`). They have their own set, because
- * every locked call iterates over them.
+ * The async contexts of other libraries in which each locked call looks for a transaction to join. They are a subset of `ambientContexts`,
+ * kept separately because every locked call iterates over them.
  */
 const contextsWithPlace = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 
@@ -54,8 +58,8 @@ export function addContext<Context extends AmbientContext>(context: Context): Co
 }
 
 /**
- * Returns a function that runs work inside the transactions which other libraries, such as nestjs-cls, have in their async contexts or find
- * in `args`. Undefined if there are no such transactions.
+ * Lets a locked call join the transactions of other libraries, such as nestjs-cls. Looks for them in those libraries' async contexts, and
+ * in `args`. Returns a function that runs work inside the transactions, or undefined if there are none.
  */
 export function ambientTransactionRunner(
   args: readonly unknown[] = [],

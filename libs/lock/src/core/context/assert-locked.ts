@@ -15,8 +15,8 @@ import { isHoldingCall, type HoldingCall } from '../call/holding-call.js';
 const MAX_NAMED_KEYS = 3;
 
 /**
- * Throws unless the running code is inside a lock that is held: the innermost one, or one with this `key`. Put it into code that
- * relies on the lock of its caller, and before a step that can't be undone. It doesn't ask the store.
+ * Throws unless the running code is inside a lock that is still held. Checks the innermost lock, or the lock on `key` if one is given.
+ * Put it into code that relies on the lock of its caller, and before a step that can't be undone. It doesn't ask the store.
  *
  * @example
  * ```ts
@@ -25,7 +25,7 @@ const MAX_NAMED_KEYS = 3;
  *
  * @throws {LockNotOwnedError} there is no such lock, it was released, or the method runs without it (`whenUnavailable: 'run'`).
  * @throws {LockLostError} the lock was lost.
- * @throws {LockKeyError} the key is none.
+ * @throws {LockKeyError} `key` is not a valid key.
  * @publicApi
  */
 export function assertLocked(key?: string): void {

@@ -27,8 +27,8 @@ export function outsideLocks<T>(work: () => T): T {
 }
 
 /**
- * When `outsideLocks()` was called. The time has an async context of its own, so that the library's main context stays empty, which lets
- * queries and calls take faster paths.
+ * When `outsideLocks()` was called, so that a transaction which began earlier is not joined, even if it is passed as an argument. The time
+ * has its own `AsyncLocalStorage`, because queries and calls are faster if the library's main one stays empty.
  */
 const leftAt = processGlobal('left-at', () => new AsyncLocalStorage<number>());
 

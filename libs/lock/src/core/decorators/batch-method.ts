@@ -44,7 +44,7 @@ export function batchMethodOf(
   declared: Declared,
   apply: (self: object, args: unknown[]) => Promise<unknown>,
 ): BatchMethod | undefined {
-  // Only undefined switches batching off. An empty string throws below, because the method expects a list and would get one item.
+  // Only undefined switches batching off. An empty string is rejected below, because the method expects a list and would get one item.
   if (size === undefined) return undefined;
   const { label } = declared;
   const maxItems = parseSetting(size, 'number');
@@ -81,8 +81,8 @@ function mayTakeList({ target, propertyKey, method }: Declared): boolean {
   const declared = parametersInClass(target, propertyKey);
   if (declared !== undefined) return declared.length > 0 && declared.at(-1)?.type !== 'RestElement';
   const last = parameterNames(target, propertyKey, method)?.at(-1);
-  // A method that takes only `(...args)` is accepted, because the parsed source may be that of another decorator's wrapper. The parameter
-  // types checked above are those of the real method.
+  // A rest parameter can't be the list. But a method that takes only `(...args)` is accepted, because that is probably another decorator's
+  // wrapper, which hides the real parameters. The check of the parameter types above still covers the real method.
   return last?.rest !== true || last.index === 0;
 }
 

@@ -21,20 +21,23 @@ import { parameterNames } from './parameter-names.js';
  */
 export interface ExclusiveJobOptions extends Omit<MethodLockOptions, 'whenBusy' | 'limit' | 'shared'> {
   /**
-   * Start each tick of the method's `@Cron` or `@Interval` on exactly one server, unless the last run still goes on. A tick is
-   * the cron's scheduled instant, or the interval's slot on the clock. A run that throws or crashes is not repeated. A manual
-   * call uses up no tick.
+   * Runs each tick of the method's `@Cron` or `@Interval` on exactly one server. A tick is one scheduled time of the cron, or one period of
+   * the interval on the clock. A tick is skipped while the previous run is still going. A run that throws or crashes is not repeated.
+   * Calling the method by hand uses up no tick.
    *
-   * With `false`, runs only never overlap, so each server may run a tick in turn.
+   * With `false`, the lock only keeps runs from overlapping, so several servers may run the same tick one after another.
    *
    * @defaultValue true under `@Cron` and `@Interval`, unless the job has `holdAtLeast: 0`
    */
   readonly oncePerTick?: boolean;
   /**
-   * If no server was up for the latest tick, or the store was unavailable, one server runs it up to this much
-   * later. Milliseconds, or text such as `'2h'`. At most the shortest gap between two ticks plus 10 minutes, and at most 24 days.
+   * How late a missed run may still be made up for: milliseconds, or text such as `'2h'`. A run is missed if no server was up at its
+   * scheduled time, or the store was unavailable. Only the latest missed run is made up for, on one server.
    *
-   * It needs a record of the job from before the tick, and `redisLock()`, `sqlLock()`, or `memoryLock()`, which holds in one process only.
+   * The maximum is the shortest gap between two scheduled times plus 10 minutes, and never more than 24 days.
+   *
+   * The store must have a record of the job from before the missed run. That needs `redisLock()`, `sqlLock()`, or `memoryLock()`, which
+   * holds in one process only.
    *
    * @defaultValue a missed tick doesn't run
    */

@@ -24,10 +24,12 @@ export type WhenBusy = 'throw' | 'skip' | ((error: LockBusyError, ...args: never
  */
 export interface MethodLockOptions<Busy extends WhenBusy = WhenBusy> extends Omit<LockOptions, 'whenBusy'> {
   /**
-   * What to do when the lock stays busy for the whole `waitTime`: 'throw' a `LockBusyError`, or 'skip' the method and
-   * resolve to undefined. With 'skip', `waitTime` is 0 unless given, or a quick job would run twice. A function gets
-   * the error and the method's arguments, and answers instead. Write a literal with `as const` where the method's type has it:
-   * `() => 'busy' as const`. With `typeormLock()`, even 'skip' waits for a connection, and throws if it gets none.
+   * What to do when the lock stays busy for the whole `waitTime`:
+   * - 'throw' rejects with a `LockBusyError`.
+   * - 'skip' resolves to undefined without running the method. `waitTime` is then 0 unless given, because a job that waited could run right
+   *   after another server's run. With `typeormLock()`, the call still waits for a connection, and throws if it gets none.
+   * - A function gets the error and the method's arguments, and returns the call's result. If the method returns a literal type, write `as
+   *   const`: `() => 'busy' as const`.
    *
    * @defaultValue 'throw'
    */

@@ -57,9 +57,12 @@ export function compileKey(key: LockKey, owner: TemplateOwner): MethodKey {
 }
 
 /**
- * Whether a template makes keys in which normalization can't recognize the value. With `invoice:2027-<n>`, the key `invoice:2027-042` could
- * be a date, and with `<tenant>:stock`, `Acme:stock` could begin with a fixed name. A call then locks a second key with the normalized
- * value. It still locks the key as written, because a key function would produce that spelling.
+ * Whether a template puts a value where the normalization of keys can't recognize it. For example, `invoice:2027-<n>` gives
+ * `invoice:2027-042`, which looks like a date, so `042` and `42` would be different locks. With `<tenant>:stock`, the value looks like a
+ * fixed name, which keeps its capitals.
+ *
+ * A call with such a template locks a second key, in which the value is normalized. It also locks the key as written, because a key
+ * function in another method would produce that spelling.
  */
 function hidesValue(source: string): boolean {
   return /(?<!:)<|>[^:]/.test(source) && !/^<[^<>]*>$/.test(source);

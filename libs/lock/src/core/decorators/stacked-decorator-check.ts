@@ -1,8 +1,9 @@
 /**
- * A startup check for event handlers with several `@DistributedLock` decorators. A lower decorator runs inside the lock of the upper one,
- * so it is an ordinary nested call with a short wait, and can drop the event.
+ * A startup check for event handlers with several `@DistributedLock` decorators. An event handler waits minutes for its lock, so that the
+ * event is not lost. But only the top decorator gets that long wait. A lower one times out like an ordinary call, and drops the event.
  *
- * While a lower decorator waits, the upper lock stays held, and the handler starts even if that upper lock was lost.
+ * A long wait in a lower decorator has its own risk: the upper lock stays held meanwhile, and the handler starts even if that lock was
+ * lost.
  */
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';

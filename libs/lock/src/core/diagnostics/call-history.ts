@@ -34,8 +34,8 @@ const MAX_TEMPLATES = 100;
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
 /**
- * The most keys whose statistics are kept beyond the usual limit, because a call was recently rejected and the holder may be stuck. Each
- * takes about 3 KB.
+ * Statistics are normally kept only for the most recently contended keys. Up to this many older keys are kept too, if a call for them was
+ * rejected lately, because their holder may be stuck. Each key takes about 3 KB.
  */
 const MAX_STILL_REFUSED = 1_000;
 /** A call that waits longer than this for its lock counts as contention. */
@@ -98,8 +98,9 @@ export class CallHistory {
   /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
   /**
-   * The latest series of calls that got a `LockUnavailableError`, with no gap of a minute between two of them. The series ends when a call
-   * gets a lock, or when a listing of all processes' locks, as for the dashboard, reaches the store.
+   * The current outage of the store: when it began, when a call last got a `LockUnavailableError`, and how many calls did. An error after a
+   * pause of a minute begins a new outage. Cleared when a call gets a lock, or when a listing of locks, as for the dashboard, reaches the
+   * store.
    */
   outage: { readonly from: number; to: number; calls: number } | undefined;
   /** Counts all calls that got a `LockUnavailableError`. */
@@ -192,8 +193,8 @@ export class CallHistory {
 }
 
 /**
- * How a call with `whenBusy: 'skip'` has ended. If a call that is no job throws, such as a route that responds with 409, the error is just
- * the response to its caller and is in no log. So such a call has no outcome.
+ * How a call with `whenBusy: 'skip'` has ended, for the statistics of jobs. Undefined if the call threw but is no job, such as a route that
+ * responds with 409. That error is only a response to the client, and no log has it.
  */
 function outcomeOf({ work, keyRequest }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
@@ -348,10 +349,10 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * Records a rejected call. It begins or extends the period in which all calls of this process for the key were rejected, which may show a
-   * stuck holder.
+   * Records that a call was rejected because the key was busy. This measures for how long no call of this process has got the key. A long
+   * time suggests that the holder is stuck.
    *
-   * @param excused - milliseconds at the beginning of a new period that don't count, such as the call's `holdAtLeast`
+   * @param excused - milliseconds that don't count at the beginning of the measurement, such as the call's `holdAtLeast`
    */
   extendRefusals(startedAt: number, excused: number, now: number): void {
     if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT_MS) this.refusals.to = now;
@@ -375,7 +376,10 @@ export class ContendedKey extends Activity {
  * in the last minute.
  */
 export class ContendedKeys {
-  /** When a call was last rejected for a key whose statistics had to be dropped for lack of space, although its holder may be stuck. */
+  /**
+   * Lets a report say that it may be missing stuck keys. If too many keys look stuck, the statistics of some are dropped. This is the last
+   * time that a call was rejected for one of those dropped keys.
+   */
   droppedRefusalAt = -Infinity;
   private latest = new Map<string, ContendedKey>();
   private earlier = new Map<string, ContendedKey>();
@@ -474,10 +478,10 @@ export class Durations {
 }
 
 /**
- * The 99th percentile of a histogram, in milliseconds. Undefined if the histogram has no durations besides the ignored ones.
+ * The 99th percentile of a histogram of durations, in milliseconds. Undefined if the histogram has no more than `ignored` durations.
  *
- * @param pairs - from {@link Durations.pairs}. The lists of several processes may be concatenated.
- * @param ignored - how many of the longest durations must not be the result
+ * @param pairs - the histogram, from {@link Durations.pairs}. The lists of several processes may be concatenated.
+ * @param ignored - how many of the longest durations are outliers, which the result never comes from
  */
 export function usualDuration(pairs: readonly number[] = [], ignored = 0): number | undefined {
   const counts = new Array<number>(BUCKETS).fill(0);

@@ -28,13 +28,14 @@ interface Order {
 }
 
 /**
- * Warns in development when calls take locks in opposite orders, because two such calls can deadlock until they time out. The earlier locks
- * of a call are those of its callers, and those that its transaction keeps from earlier calls. Each pair of resources causes one warning. A
- * resource is the first segment of a key, such as `stock` in `stock:7`.
+ * Warns in development when calls take locks in opposite orders, because two such calls can deadlock until they time out. A new lock is
+ * compared with the locks of the outer calls, and with those that the call's transaction keeps.
  *
- * Two resources count as being in opposite orders whatever their ids are. Two keys of one resource count only if the same two keys were
- * seen in both orders. Opposite orders are safe if every use of both is inside the same exclusive outer lock, because those calls run one
- * at a time.
+ * - Keys with different prefixes are compared by prefix: `cart:1` before `stock:7` conflicts with `stock:8` before `cart:2`.
+ * - Keys with the same prefix conflict only if the same two keys were seen in both orders.
+ * - There is no conflict if both orders are always used inside the same exclusive outer lock, because those calls run one at a time.
+ *
+ * Each pair of prefixes causes one warning. The code calls a prefix a resource.
  */
 export class LockOrderCheck {
   private readonly logger = new Logger('DistributedLock');
@@ -70,9 +71,9 @@ export class LockOrderCheck {
       caller: caller && new WeakRef(caller),
       transactions: transactions.map((each) => new WeakRef(each)),
     };
-    // The locks that the transaction keeps from earlier calls are compared by key prefix only when it takes its first key with this prefix.
-    // A loop in a transaction that locks `cart`, `stock`, `cart`, `stock` has both orders of the prefixes, and only the whole keys can tell
-    // whether that is unsafe.
+    // Compares this key's prefix, such as `stock`, with the prefixes of the locks that are already held. Locks that the transaction keeps
+    // from earlier calls count only for its first key with this prefix. Otherwise a loop that locks `cart`, `stock`, `cart`, `stock` would
+    // always look like opposite orders. The whole keys of such a loop are compared below.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
       this.noteResources(resourceOf(outer), resource, use, frame);
@@ -141,8 +142,8 @@ export class LockOrderCheck {
 }
 
 /**
- * The outermost exclusive locks that the callers hold. An outer lock in memory doesn't protect a key in a shared store, because other
- * processes can still take that key.
+ * The exclusive locks of the outer calls, which make opposite lock orders inside them safe. An outer lock in memory doesn't count if the
+ * wanted key is in a shared store, because other processes can still take that key.
  */
 function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly string[] {
   return nodesOf(frame)
@@ -156,8 +157,8 @@ function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly 
 }
 
 /**
- * Merges a new call into the record of calls that took two locks in the same order. If the call lacks an outer lock that all earlier calls
- * had, a warning should name this call, so its label replaces the old one.
+ * Adds a call to the record of the calls that took two locks in the same order. The record keeps only the outer locks that all those calls
+ * held (`covers`). If the new call lacks one of them, it may be the unsafe call, so a warning will name it instead.
  */
 function withUse(order: Order | undefined, use: Order, describe: (label: string) => string): Order {
   const covers = order?.covers.filter((cover) => use.covers.includes(cover)) ?? use.covers;
@@ -190,7 +191,9 @@ function pairOf(outer: string, inner: string): string {
  */
 const MAX_PAIRS = 1_000;
 
-/** The size of each of the two maps with the latest pairs of keys. */
+/**
+ * Limits how many pairs of whole keys, such as `stock:1` and `stock:2`, have their lock order remembered. Two maps of this size are kept.
+ */
 const MAX_KEY_PAIRS = 5_000;
 
 /**

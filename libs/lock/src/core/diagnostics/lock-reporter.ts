@@ -55,8 +55,8 @@ export class LockReporter implements HoldListener {
     this.calls.refused(running, error);
     if (error instanceof LockBusyError) {
       replaceAdvice(error, adviceOnBusy(error, running, this.calls.acquired));
-      // The `busy` event reports the whole wait, and the error knows only the duration of one request. A call with several keys may have
-      // begun to wait for this key earlier: see `multi-key-waits.ts`.
+      // The `busy` event reports how long the call has waited for this key in total. The error knows only the last request. That is too
+      // short if the call has interrupted this wait to wait for another of its keys (`pausedAt`), so the total is computed then.
       const { pausedAt, startedAt } = running;
       events.emit('busy', { ...event, waited: pausedAt > 0 ? performance.now() - startedAt : error.waited });
     }

@@ -1,7 +1,10 @@
 /**
- * Logs two warnings: "has waited" for a slow wait, and "has had no query" for a holder whose transaction is stalled. Neither appears if
- * `waitTime` is below one second, or is `Infinity`. The first comes at most once per 10 seconds and method. The second comes once per
- * method, and never with `typeormTransactions()` or `typeormLock()`.
+ * Logs two warnings about slow locks:
+ * - "has waited": a call has been waiting long for its lock. Logged at most once per 10 seconds for each method.
+ * - "has had no query": the transaction of a lock's holder seems stuck. Logged once for each method, and never with `typeormTransactions()`
+ *   or `typeormLock()`.
+ *
+ * Neither is logged if `waitTime` is below one second, or is `Infinity`.
  */
 import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
 import { LockError } from '../../contracts/lock-error.js';
@@ -83,7 +86,8 @@ export class SlowWaitWarning {
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || !isWorthWatching(request)) return;
-      // A new holder's transaction may not have begun yet, so the timer keeps running for one `waitTime` after the grant.
+      // Keeps the timer running for one `waitTime` after a call got its lock. The call's transaction, which the timer checks for a stall,
+      // may not have begun yet.
       isNeeded ||= now - call.takenAt < request.waitTime;
       if (stalledFor === undefined) return;
       isNeeded = true;
@@ -159,7 +163,8 @@ export class SlowWaitWarning {
     return {
       state,
       queueLength: Math.max(state?.waiters.length ?? 0, ownWaiters),
-      // This compares the store's clock with the local clock, which is exact enough for a warning.
+      // The holder's start time (`since`) is by the store's clock, and is compared with the local clock. That is exact enough for a
+      // warning.
       heldFor: Math.max(0, Math.min(Date.now() - since, performance.now() - freedAt)),
     };
   }
@@ -201,8 +206,9 @@ export class SlowWaitWarning {
 }
 
 /**
- * The likely cause of a stalled transaction. The blocked query was sent on the plain client instead of `txHost.tx`, on a second client, or
- * in `outsideLocks()`. A method that is just slow needs no change.
+ * Part of the warning about a transaction that has sent no query for a long time. The method may have locked a row in the transaction, and
+ * now awaits a query for that row outside the transaction. That happens with the plain client instead of `txHost.tx`, with a second client,
+ * or in `outsideLocks()`. A method that is just slow needs no change.
  */
 const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';

@@ -48,8 +48,10 @@ export const KEYLESS_HOLDER =
   'A transaction without this key may hold its row, such as an import or an open console.';
 
 /**
- * Advice if the wait is caused by a transaction that has locked the key's row without using the key. MariaDB shows a holder only once that
- * holder has got the row, so there the key may look free.
+ * Returns advice if a slow wait is caused by a transaction that doesn't use this library, such as an import. `typeormLock()` can lock a
+ * table row for a key, and any other transaction can lock that row too.
+ *
+ * The key may even look free then, because MariaDB shows a key's holder only once that holder has got the row.
  */
 export function adviceOnKeyless(
   { strategy, request }: KeyRequest,
@@ -68,9 +70,11 @@ export function isNested({ frame }: TrackedLock): boolean {
 }
 
 /**
- * Advice if a nested call may be in a deadlock. A transaction also keeps the locks of its finished calls, so a loop inside it takes locks
- * in the order of the loop's input. If the lock has got a new holder in the second half of the wait, the queue is merely long, and there is
- * no advice. An earlier change of holder may have led into the deadlock.
+ * Returns advice if a waiting call may be in a deadlock, because it is inside another lock or a transaction. A transaction counts because
+ * it keeps the locks of its finished calls, so two loops in transactions can lock in opposite orders.
+ *
+ * There is no advice if the lock got a new holder in the second half of the wait, because the queue is then merely long. An earlier change
+ * of holder proves nothing, because the deadlock may have begun with it.
  *
  * @param heldFor - milliseconds for which the holder has had the lock, if the store was inspected
  */

@@ -1,34 +1,42 @@
 /**
- * Prevents a memory leak through `lease.signal`. A nested call that has borrowed a lock may leave an abort listener behind, for example to
- * end a subscription if the lock is lost later. So such a call gets the combined signal of `AbortSignal.any` itself, which Node keeps in
- * memory for as long as it has a listener. This file removes those listeners once all the call's locks have ended.
+ * Removes leftover abort listeners from the `lease.signal` of nested calls that reuse an outer lock.
+ *
+ * Such a listener may outlive its call on purpose, for example to end a subscription if the outer lock is lost later. But the signal comes
+ * from `AbortSignal.any`, and Node keeps such a signal in memory for as long as it has a listener. So the listeners are removed once all
+ * the call's locks are released.
  */
 import { getEventListeners } from 'node:events';
 import type { Hold } from '../call-tree/hold.js';
 
 /**
- * Each lock has a list of the ended nested calls that have left an abort listener behind. From this length on, the calls whose listeners
- * are gone are removed from the list. The number is high, because `fetch()` leaves its listeners in place until a garbage collection.
+ * How many ended calls with leftover abort listeners one lock tracks before it drops those whose listeners are gone by now. The number is
+ * high, because `fetch()` leaves its listeners in place until a garbage collection.
  */
 const MANY_CALLS = 5_000;
 
 interface EndedCall {
   /**
-   * The call's `lease.signal`. The reference is weak, because Node still lists a listener after `onabort = null`, so counting listeners
-   * can't find every unused signal.
+   * The call's `lease.signal`, held weakly so that an unused signal can be garbage collected. Counting its listeners would not find every
+   * unused signal, because Node still lists a listener after `onabort = null`.
    */
   readonly signal: WeakRef<AbortSignal>;
-  /** The call's locks that may still be held. They are awaited from the last to the first. */
+  /**
+   * The call's locks that may still be held. The signal's listeners are removed once all of them are released, which is awaited from the
+   * end of the list.
+   */
   readonly locks: Hold[];
 }
 
 const callsByLock = new WeakMap<Hold, EndedCalls>();
 
-/** Called when a call that has borrowed a lock is done. Removes the listeners of its signal once all its locks have ended. */
+/**
+ * Called when a nested call that reused an outer lock is done. Once all of the call's locks are released, removes the abort listeners from
+ * its `lease.signal`, so that they don't leak memory.
+ */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!hasListeners(signal)) return;
-  // The locks that the call has acquired itself go last in the list, and so are awaited first, because they keep the call in memory. The
-  // locks of outer calls are awaited after them.
+  // The list is awaited from its end. So the locks that the call has acquired itself are awaited first, because they keep the call in
+  // memory anyway. The locks that it reuses from outer calls are awaited after them.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });
@@ -42,8 +50,8 @@ function waitForNextLock(call: EndedCall): void {
 }
 
 /**
- * The ended calls whose listeners are removed when one lock ends. Calls that have no listeners left are dropped from time to time, because
- * a leader can make millions of nested calls under one lock.
+ * The nested calls that have ended, but have left abort listeners which must stay until one lock is released. Calls whose listeners are
+ * gone are dropped from time to time, because a leader can make millions of nested calls under one lock.
  */
 class EndedCalls {
   private calls: EndedCall[] = [];

@@ -31,7 +31,8 @@ export async function waitInstrumented(
         { key: event.key, strategy: event.strategy },
       );
     }
-    // If the hook returns a lease that the strategy didn't grant, that lease may wrap a granted one, so nothing is released.
+    // The lease that the `wait()` hook returns is the one to keep, and all other granted leases are released below. If the hook returns an
+    // object of its own, none is released, because that object may wrap any of them.
     granted = granted.includes(lease) ? granted.filter((each) => each !== lease) : [];
     return lease;
   } finally {
@@ -41,8 +42,8 @@ export async function waitInstrumented(
 }
 
 /**
- * Runs a call's work through the hook `hold()`. Work that has begun keeps its locks until it ends, even if the hook times out. If the hook
- * resolves without beginning the work, it may have queued the work, so the locks stay held then, too.
+ * Runs a locked method through the instrumentation's `hold()` hook. Once the method has begun, it keeps its locks until it ends, even if
+ * the hook times out. The locks also stay held if the hook resolves without having begun the method, because the hook may have queued it.
  *
  * @param refused - provides the call's result if `hold()` has failed before it began the work
  */

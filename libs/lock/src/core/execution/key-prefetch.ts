@@ -6,8 +6,8 @@
  *              Then the call **tries** the keys that were free, up to the first busy one: in parallel, as non-waiting requests.
  *     key 2…   gets the result of its try. If the try failed, or there was none, the key is handled as key 1 was.
  *
- * A non-waiting request overtakes no waiter. A call that waits while it holds a later key could deadlock. So the call releases its
- * prefetched keys before it queues in the store, and when it pauses between two keys, as for a turn or for its instrumentation.
+ * Prefetching is fair, because a non-waiting request overtakes no waiter. But a call that waits while it holds a later key could deadlock.
+ * So the call releases its prefetched keys before any wait: in the store's queue, for a parallel call, or in an instrumentation hook.
  */
 import { setImmediate } from 'node:timers';
 import { withTimeout } from '../../utils/with-timeout.js';
@@ -24,7 +24,10 @@ import type { LockedCall } from './locked-call.js';
 const MIN_KEYS = 4;
 const MAX_TRIES = 64;
 
-/** How long a call that has got its key waits for the check of the next keys. Those keys may be on a Cluster node that doesn't respond. */
+/**
+ * While a call acquires one key, it asks Redis whether its next keys are free. Once it has the key, it waits at most this long for that
+ * answer, because the next keys may be on a Cluster node that doesn't respond.
+ */
 const MAX_CHECK_WAIT_MS = 100;
 
 export class KeyPrefetch {
@@ -61,8 +64,8 @@ export class KeyPrefetch {
   async acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> {
     const { key, signal } = request;
     const trying = this.tries.get(key);
-    // Handles the call's abort signal here. The parallel requests for later keys are sent without that signal, because Node warns of more
-    // than ten listeners.
+    // Makes the call's abort signal end the wait for a prefetched key. The prefetch requests themselves are sent without the signal,
+    // because there can be many, and Node warns of more than ten listeners.
     let abort = (): void => undefined;
     const aborted = new Promise<TryResult>((resolve) => (abort = () => resolve({})));
     signal?.addEventListener('abort', abort);
@@ -75,8 +78,9 @@ export class KeyPrefetch {
       if (lease !== undefined && this.tries.delete(key)) return lease;
       const waitTime = Math.max(0, request.waitTime - (performance.now() - askedAt));
       if (!(error instanceof LockBusyError)) this.end();
-      // If the early, non-waiting request for this key has failed, it is normally repeated as a waiting request. There are two exceptions:
-      // the shutdown rejects waiters only once, and a store that didn't respond may have used up the whole `waitTime`.
+      // The prefetch of this key has failed, so the key is requested again, this time with waiting. Two errors are thrown instead. One is a
+      // shutdown error, because the shutdown would not reject a second request. The other is any error that came after `waitTime` was used
+      // up.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
       return await this.acquireAndPrefetch(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
@@ -102,8 +106,9 @@ export class KeyPrefetch {
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
-    // With fewer than three keys, the current one is simply acquired, because prefetching a single key saves no round trip. But a key that
-    // was busy earlier is checked anyway: if it has become free, its holder may have released the other busy keys, too.
+    // Skips prefetching if fewer than two further keys could be taken early, because one key saves no round trip. The exception is a
+    // current key that was busy earlier. If it is free now, its holder may have released the other busy keys too, so a new check is worth
+    // it.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
     const check = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
@@ -122,8 +127,8 @@ export class KeyPrefetch {
   ): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // Requests the next keys in parallel, up to the first busy one. Nothing is requested if the current key was busy, because the call has
-    // then waited, and the check of which keys are free is outdated.
+    // Requests the next keys in parallel, up to the first busy one. Nothing is requested if the current key was busy: the call has had to
+    // wait for it, so the list of free keys is outdated.
     for (const key of takeWhile(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }

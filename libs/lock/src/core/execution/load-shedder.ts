@@ -1,9 +1,9 @@
 /**
- * Keeps waiting calls from exhausting the heap. 50,000 calls may always wait, or fewer in a small heap. Further calls may wait until the
- * backlog has used `FILLING_SHARE` of the free heap, because each call needs more memory when it gets its lock or its error. From then on,
- * new calls are rejected at once, except for a few whose keys have no waiter.
+ * Keeps the calls that wait for a lock from exhausting the heap. 50,000 calls may always wait, or fewer in a small heap. More may wait
+ * until they have used a third of the free heap. The rest is left free, because each call needs more memory when it gets its lock or its
+ * error. From then on, new calls are rejected at once, except for a few whose keys have no waiter.
  *
- * Events have no caller that could try again, so they may fill more of the heap: see `features/events/backlog.ts`.
+ * Event handlers have a higher limit, because nobody would retry a rejected event: see `features/events/backlog.ts`.
  */
 import { LockUnavailableError } from '../../contracts/lock-error.js';
 import { Logger } from '../../utils/logger.js';
@@ -23,10 +23,13 @@ const capacityOf = (heapMb: number): number => Math.min(MIN_CAPACITY, Math.max(1
 const RESERVE = 300;
 
 interface Overload {
-  /** The number of calls that were waiting when the overload began, and the first key of each. */
+  /** How many calls were waiting when the overload began. `keys` has the first key of each of those calls. */
   readonly size: number;
   readonly keys: ReadonlySet<string>;
-  /** All rejected calls share this error to save memory, because the errors in a `Promise.all` stay in memory until its loop has ended. */
+  /**
+   * The one error that all calls get which are rejected during this overload. An error per call would take much memory if a loop starts
+   * thousands of calls for a `Promise.all`.
+   */
   readonly refusal: LockUnavailableError;
 }
 

@@ -61,7 +61,10 @@ export interface WaitPolicy {
    * promise, and then calls `delay` again.
    */
   delay(call: LockedCall): Promise<unknown> | undefined;
-  /** Gets one lock through `send`. The policy may change the request first, and may send it again after a rejection. */
+  /**
+   * Gets one lock from its strategy by calling `send`. An implementation may change the request first, for example to shorten its wait, and
+   * may send it again after a rejection.
+   */
   request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease>;
 }
 
@@ -109,11 +112,11 @@ export class LockAcquirer {
   }
 
   /**
-   * Acquires the locks for one run of a method with `batch`, which serves several waiting calls, outside any other call. Emits no events,
-   * because each waiting call has its own {@link report}. The caller calls `markAcquired()` once it has chosen the calls of the run.
+   * Acquires the locks for one batch, which is one run of a method for several waiting calls. Emits no lock events, because each waiting
+   * call emits its own: see {@link report}. Call `markAcquired()` on the result once the calls of the batch are chosen.
    *
-   * Unlike an ordinary call, the run doesn't queue for a database connection before it has its locks. Otherwise calls that join the run
-   * later would overtake queries that came before them.
+   * An ordinary call queues for a database connection while it still waits for its locks. A batch doesn't, because calls that join the
+   * batch later would then overtake earlier queries.
    */
   takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
@@ -170,22 +173,22 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
-    // A nested call that reuses an outer lock must wait for parallel calls with the same key (its turn). Inside an open transaction, the
-    // call first acquires all its keys, and waits only then. This flag says that such a wait was postponed.
+    // Nested calls that reuse the same outer lock run one at a time, so each waits for its turn. Inside an open transaction, a call
+    // postpones that wait until it has all its keys. This flag is set if it has done so.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     let prefetch: KeyPrefetch | undefined;
     let later: MultiKeyWaits | undefined;
-    // The start time lets a `LockBusyError` tell the whole wait. An outermost call with one key needs none, because the strategy measures
-    // all of that call's wait.
+    // A `LockBusyError` reports how long the call has waited in total, so the start time is noted. A call that is not nested and has one
+    // key skips this, because its whole wait is one request, which the strategy measures.
     const beganAt = locked.outer === undefined && keys.length === 1 ? undefined : performance.now();
     try {
       if (around?.isEnding === true) await around.decided();
       if (locked.outer !== undefined || keys.length > 1) {
         const strategies = keys.map((key) => this.check(locked, key));
         prefetch = KeyPrefetch.of(locked, strategies);
-        // `MultiKeyWaits` lets `typeormLock()` wait for all of a call's keys during the request for the first. Event handlers (`call.wait`)
-        // don't do that, because a handler would block its first keys for minutes meanwhile.
+        // With several keys, `typeormLock()` waits for all of them during the request for the first key: see `MultiKeyWaits`. That is off
+        // for event handlers (`call.wait`). They may wait for minutes, and would block their first keys all that time.
         if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
           later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
             this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, signal), outer),
@@ -212,9 +215,9 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // This call has postponed its wait for parallel calls with an earlier key, and the transaction has ended since. One of those
-          // calls may now have that key and be waiting for this one, which would be a deadlock. So the call releases everything and starts
-          // again.
+          // Releases everything and starts again, to avoid a deadlock. While the transaction was open, this call has postponed waiting for
+          // the parallel calls that use one of its earlier keys. The transaction has ended since, so one of those calls may now have that
+          // earlier key, and be waiting for this one.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
@@ -275,8 +278,9 @@ export class LockAcquirer {
   ): Promise<Hold> {
     if (lenderOf(locked.outer, keyRequest.strategy, key.key) !== undefined)
       return this.acquireInTree(locked, keyRequest, undefined);
-    // Inside a transaction whose end the library can't see, the lock would be released before the commit, so the call throws. A strategy
-    // such as `typeormLock()` may join that transaction, but only the granted lease tells whether it did.
+    // The call may be inside a transaction whose commit the library can't observe, as with `@Transactional()` above the lock. The lock
+    // would then be released before the commit, so the call throws. `typeormLock()` may be able to join that transaction, so it is checked
+    // below, once it has granted the lock.
     const isInUnseen = this.isInUnseenTransaction(keyRequest);
     if (isInUnseen && keyRequest.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);
@@ -343,7 +347,8 @@ export class LockAcquirer {
     const { order, events } = this.app;
     if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
     const askedAt = performance.now();
-    // `acquireNested` calls `acquireFromStore` synchronously, unless a parallel call is requesting the same key. This flag tells which.
+    // Becomes true once `acquireNested` has returned. If `acquireFromStore` is called only after that, the call has first waited for a
+    // parallel call with the same key, and has used up a part of its `waitTime`.
     let isDelayed = false;
     const obtaining = acquireNested(locked.outer, {
       call: locked,
@@ -419,8 +424,8 @@ export class LockAcquirer {
     const ttl = holdAtMost === undefined ? wanted : Math.max(MIN_TTL_MS, Math.min(wanted, holdAtMost));
     const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
     const strategy = this.strategyOf(call.label, options, name);
-    // `transaction: false` is an error with a lock that is always a transaction. The exception is a default that names a data source,
-    // because the option then switches off the transaction on that data source.
+    // Rejects `transaction: false` for `typeormLock()`, which always locks inside a transaction. The option is allowed if the module's
+    // default for `transaction` names a data source, because it then switches off that other transaction.
     if (
       strategy.locksInTransaction === true &&
       !call.isStream &&
@@ -451,8 +456,8 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether a call requests an exclusive lock inside a transaction whose end the library can't see. A strategy that a test has put in place
-   * is exempt, because a test's transaction is never committed.
+   * Whether a call requests an exclusive lock inside a transaction whose commit the library can't observe. The lock would then be released
+   * before the commit. Always false if a test has replaced the strategy, because a test's transaction is never committed.
    */
   private isInUnseenTransaction({ request, strategy }: KeyRequest): boolean {
     const guardsRows = request.limit === undefined && strategy.isOfTest !== true;
@@ -479,9 +484,9 @@ function grantedOf({ strategy, event, request }: KeyRequest, lease: StrategyLeas
 }
 
 /**
- * Turns an event handler's request into an ordinary one with a short wait. If the handler's first lock is a transaction, the handler
- * occupies a connection, and must not wait for its further keys for minutes. After a timeout, the handler releases its locks and starts
- * again.
+ * Shortens an event handler's wait for a lock from minutes to that of an ordinary call. Used when the handler already holds a lock of
+ * `typeormLock()`, because that lock occupies a database connection during the wait. After a timeout, the handler releases its locks and
+ * starts again.
  */
 function withoutEventWait(keyRequest: KeyRequest): KeyRequest {
   const { request, wait } = keyRequest;
@@ -507,7 +512,10 @@ function reportOf(hold: Hold | undefined): LockReporter | undefined {
   return hold?.listener instanceof LockReporter ? hold.listener : undefined;
 }
 
-/** For locks that are transactions: runs work inside those transactions, so that the call's further locks join them. */
+/**
+ * Runs work inside the database transactions that the given locks were taken in, as with `typeormLock()`. The call's further locks are then
+ * taken in the same transactions.
+ */
 function inTransactionsOf<T>(holds: readonly Hold[], work: () => Promise<T>): Promise<T> {
   return holds.reduceRight<() => Promise<T>>((inner, { granted }) => {
     const { transaction } = granted.lease;

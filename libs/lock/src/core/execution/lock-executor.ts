@@ -31,8 +31,8 @@ import { LoadShedder } from './load-shedder.js';
 /** The dependencies of a {@link LockExecutor}. */
 export interface LockExecutorParts extends LockAcquirerParts {
   /**
-   * Returns a value that overrides the option `transaction`, for a call whose lock is a transaction, or would be one if a test had not used
-   * `replaceLocks`.
+   * Can override a call's option `transaction`, or returns undefined to keep it. It is meant for keys of `typeormLock()`, which brings its
+   * own transaction. It also covers a test that has replaced that strategy through `replaceLocks`.
    */
   readonly implicitTransaction?: (call: CallSpec, options: ResolvedLockOptions) => string | false | undefined;
 }
@@ -153,8 +153,8 @@ export class LockExecutor {
     if (instrumentation === undefined) return this.runAndRelease(locked, work);
     const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
     let isReleased = false;
-    // A `hold()` hook that queues the work may time out, which releases the locks, and still begin the work later. The work then has to
-    // take the locks again.
+    // The instrumentation's `hold()` hook may put the work into a queue and then time out, which releases the locks. If the hook still
+    // begins the work later, the work has to take the locks again.
     const begin = async (): Promise<T> =>
       this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
     const refused = async (refusal: unknown): Promise<never> => {
@@ -243,9 +243,8 @@ export class LockExecutor {
     if (whenBusy === 'throw') throw error;
     // The cast is safe, because the types of the decorator and of `LockService` check that `whenBusy` returns the method's result type.
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
-    // A skipped call relies on the holder to do the work. But after a restart of Redis, all keys count as busy for a grace period, perhaps
-    // without a holder, so the call throws instead. A scheduled job that has taken its scheduled time is exempt, because it has its own
-    // retries.
+    // `whenBusy: 'skip'` assumes that another holder is doing the work. But for a grace period after a restart of Redis, all keys count as
+    // busy even without a holder, so the call throws instead. A scheduled job with retries of its own (`retriesAfter`) is still skipped.
     if (error.isGracePeriod === true && call.retriesAfter === undefined) throw error;
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;

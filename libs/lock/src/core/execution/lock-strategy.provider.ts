@@ -50,7 +50,10 @@ export class LockStrategyProvider {
   /** The strategies whose table was missing in the last {@link connect}, with their errors, by name. */
   private readonly withoutTable = new Map<string, unknown>();
 
-  /** Given another provider, it has the strategies of that one. So a subclass changes only the choice among them. */
+  /**
+   * Takes either the options to build strategies from, or the module's own provider, whose strategies it then reuses. A subclass gets the
+   * latter, so it changes only which strategy a key gets.
+   */
   constructor(options: LockStrategyProviderOptions | LockStrategies) {
     this.options = 'factories' in options ? options : optionsToShare(options);
   }
@@ -85,9 +88,10 @@ export class LockStrategyProvider {
   }
 
   /**
-   * {@link nameFor} of all keys of a resource, for the checks at startup. Undefined if it depends on the whole key.
+   * The name of the strategy that locks all keys with one first segment, such as `stock`. The checks at startup use it, because they have
+   * no whole keys. Undefined if the choice depends on the whole key.
    *
-   * @param mayGuess - whether to take what the application's own `nameFor` answers to a bare resource or a template
+   * @param mayGuess - whether to trust what the application's own `nameFor` returns for a first segment alone, or for a template
    * @internal
    */
   nameForResource(resource: string, requested?: string, mayGuess = false): string | undefined {
@@ -98,13 +102,13 @@ export class LockStrategyProvider {
       const name = this.nameFor(resource, requested);
       return this.names.includes(name) ? name : undefined;
     } catch {
-      // Falls back to the default rule, because the application's own `nameFor` may throw for a bare key prefix, as when it chooses by a
-      // tenant in the key.
+      // The application's own `nameFor` may throw if it gets only a key's prefix, for example if it chooses by a tenant in the key. The
+      // default rule is used then.
       return requested ?? this.claimantOf(resource);
     }
   }
 
-  /** Builds and connects all of them. If some have missed a table, the next call connects only those. */
+  /** Builds and connects all strategies. If some fail because their table is missing, the next call retries only those. */
   async connect(): Promise<void> {
     // Reads the `resources` of all strategies here, so that a mistake in that option fails the startup, and not the first call.
     this.claims ??= this.readClaims();
@@ -196,8 +200,9 @@ export class LockStrategies extends LockStrategyProvider {}
 Inject(LockStrategies)(LockStrategyProvider, undefined, 0);
 
 /**
- * The first segment of the normalized key: `:stock:` for `stock:7`, and `:stock` for `stock`. The leading colon keeps the result from
- * colliding with a resource as written, and a trailing colon shows that more segments follow.
+ * Returns the first segment of the normalized key, in the form by which the key's strategy is looked up: `:stock:` for `stock:7`, and
+ * `:stock` for `stock`. The same map also has the names from the option `resources` as written, and the leading colon keeps the two kinds
+ * apart.
  */
 function storedStartOf(key: string): string {
   const stored = isOverlong(key) ? key : storedKey(key);

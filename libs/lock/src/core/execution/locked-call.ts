@@ -18,7 +18,10 @@ import { Lease, type LeasedCall } from '../call/lease.js';
 import { removeListenersAfter } from './abort-listener-cleanup.js';
 import { weakFollowerOf } from './weak-abort-signal.js';
 
-/** How long a call with `waitTime: 0` waits for a release that its strategy makes in the background: see `finish`. */
+/**
+ * Some strategies release a lock in the background. A call with `waitTime: 0` waits up to this long for that release before it returns, so
+ * that the client's next request doesn't find the lock still busy.
+ */
 const MAX_RELEASE_WAIT_MS = 250;
 
 /** What the calls of one application share. */
@@ -53,8 +56,8 @@ export class LockedCall implements Lender, LeasedCall {
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /**
-   * For locks that are transactions: one of the call's locks for each transaction that the work must run in. `typeormLock()` puts several
-   * keys into one transaction.
+   * The locks whose database transactions the method must run in, as with `typeormLock()`, which locks inside a transaction. If several
+   * keys are locked in one transaction, only one of them is listed.
    */
   transactionHolds: readonly Hold[] = NO_HOLDS;
   /** The call's locks by key. Undefined for a call with one key, which needs no map. */
@@ -63,8 +66,8 @@ export class LockedCall implements Lender, LeasedCall {
   private ownTransactions: CallTransactions | undefined;
   private state: 'taking' | 'holding' | 'releasing' = 'taking';
   /**
-   * How the call's work or its commit has ended. If the lock is a transaction, it is committed only after `succeeded`, which only
-   * {@link runAndRecordOutcome} sets.
+   * How the call's work or its commit has ended. With `typeormLock()`, this decides what the release does with the lock's transaction: it
+   * commits only after `succeeded`. Only {@link runAndRecordOutcome} sets that value.
    */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
   /** Whether one of the call's locks is a transaction that the release must commit or roll back, as with `typeormLock()`. */
@@ -133,8 +136,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Whether un-awaited code that the call has started now runs as if outside the call. That never happens if the call has lost its lock,
-   * because that code must still learn of the loss.
+   * Whether the call has ended for good. Un-awaited code that the call has started, such as a timer, then counts as outside the lock. Stays
+   * false if the call has lost its lock, because that code must still learn of the loss.
    */
   get isOver(): boolean {
     return this.state === 'releasing' && this.isDone && this.afterWrites === undefined && !this.isLost;
@@ -156,8 +159,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * The signal that the application gets as `lease.signal`. It aborts with {@link signal}, but its listeners must not keep the call in
-   * memory after the locks have ended: see `weak-abort-signal.ts` and `abort-listener-cleanup.ts`.
+   * The signal that the application gets as `lease.signal`. It aborts when one of the call's locks is lost. This getter also makes sure
+   * that the application's abort listeners don't leak memory after the release: see `weak-abort-signal.ts` and `abort-listener-cleanup.ts`.
    */
   get signalOfLease(): AbortSignal {
     const { signal, holds } = this;
@@ -206,8 +209,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Adds a lock that the call has just acquired. If the lock is a transaction that none of the call's earlier locks is in, it is also added
-   * to {@link transactionHolds}. `LockAcquirer` has requested the key inside those earlier transactions.
+   * Adds a lock that the call has just acquired. With `typeormLock()`, a lock lives in a database transaction, which is often the same as
+   * that of the call's previous lock. Only the first lock of each transaction is added to {@link transactionHolds}.
    */
   add(hold: Hold): void {
     const { key, strategy, lease } = hold.granted;
@@ -250,8 +253,9 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Called when the locked method has ended. Lets the waiting event listeners proceed, and resolves once they have made their locked calls,
-   * so that this call's commit and release wait for those calls.
+   * Called when the locked method has ended. Listeners of the events that the method has emitted may be waiting for this moment, because
+   * they need the same lock. Resolves once those listeners have made their locked calls, so that the commit and the release can wait for
+   * them.
    */
   endMethod(): Promise<void> | undefined {
     this.isInMethod = false;
@@ -267,7 +271,10 @@ export class LockedCall implements Lender, LeasedCall {
     };
   }
 
-  /** The data layer's hooks around the method. Undefined unless one of the call's locks is a transaction. */
+  /**
+   * The hooks through which the ORM's adapter prepares a transaction for the method. Undefined unless one of the call's locks lives in a
+   * database transaction, as with `typeormLock()`.
+   */
   get hooks(): MethodHooks | undefined {
     return this.transactionHolds.length > 0 ? this.transactions.hooks : undefined;
   }
@@ -309,8 +316,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Runs work inside this call, and inside the transactions that its locks are, as with `typeormLock()`. Each transaction is entered once,
-   * not once per key, because thousands of keys would overflow the stack.
+   * Runs work in this call's async context, and inside the database transactions that its locks were taken in, as with `typeormLock()`.
+   * Each transaction is entered once, not once per key, because thousands of keys would overflow the stack.
    */
   private runInLockTransactions<T>(work: () => Promise<T>, run?: Frame['run']): Promise<T> {
     let joined = work;
@@ -398,7 +405,8 @@ export class LockedCall implements Lender, LeasedCall {
 
   private leaveHolds(): Promise<void> {
     const { holds, timeLimit } = this;
-    // The `holdAtMost` timer runs until the locks are really released, because it also limits un-awaited nested calls that still use them.
+    // Stops the `holdAtMost` timer only once the locks are really released. Un-awaited nested calls may still be using the locks, and the
+    // time limit applies to them too.
     if (timeLimit !== undefined)
       void Promise.all(holds.map((hold) => hold.ended())).then(() => timeLimit.stop());
     const only = holds.length === 1 ? holds[0] : undefined;
@@ -437,8 +445,8 @@ export class LockedCall implements Lender, LeasedCall {
     };
     const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
       for (const hold of this.holds) {
-        // `holdAtMost` is over. If an outer transaction keeps the lock, it is not enough that this call gives up the key: the lock would
-        // stay held for as long as the method hangs. So that transaction is rolled back.
+        // The call has exceeded `holdAtMost`, so its lock must be freed. A transaction around the call may keep the lock until that
+        // transaction ends, which never happens if the method hangs. So such a transaction is rolled back.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
         const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
         if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)
@@ -472,8 +480,8 @@ export class LockedCall implements Lender, LeasedCall {
 }
 
 /**
- * Several leases of one call may share a database transaction, each with its own `lease.transaction` object. This maps each such object to
- * that of the first lease.
+ * Tells whether two locks of a call are in the same database transaction, as with `typeormLock()`. Each lock has its own
+ * `lease.transaction` object even then. So this maps each such object to the object of the first lock in that transaction.
  */
 const firstInTransaction = new WeakMap<LeaseTransaction, LeaseTransaction>();
 const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>

@@ -32,8 +32,8 @@ export class MultiKeyWaits implements LaterKeys {
     const at = strategies.findIndex((strategy) => strategy.locksInTransaction === true);
     if (at < 0) return undefined;
     const later = new Map<string, CallKey>();
-    // Collects the following keys of the same strategy, which are waited for together. The list stops at a key of another strategy, because
-    // that key's holder may be waiting for one of the keys after it.
+    // Collects the keys that directly follow and have the same strategy. `typeormLock()` waits for them together. Keys behind a key of
+    // another strategy are left out, because taking them early would break the lock order, and could deadlock.
     for (let next = at + 1; strategies[next] === strategies[at]; next += 1) {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
@@ -51,8 +51,8 @@ export class MultiKeyWaits implements LaterKeys {
   }
 
   /**
-   * Runs the request for the first key, during which the strategy reports through `waitsFor`. An instrumentation may end the request while
-   * the strategy is still waiting.
+   * Runs the request for the call's first key. Meanwhile the strategy tells {@link waitsFor} which of the call's keys it is waiting for.
+   * Tracking stops when the request ends, even if the strategy is still waiting, as after a timeout in an instrumentation hook.
    */
   async during<T>(first: TrackedLock, request: () => Promise<T>): Promise<T> {
     this.waits.set(this.first.key, (this.current = first));

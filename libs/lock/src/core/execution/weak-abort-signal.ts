@@ -1,8 +1,10 @@
 /**
- * Prevents a memory leak through `lease.signal`. Node keeps a signal of `AbortSignal.any` in memory for as long as it has a listener,
- * together with everything that the listener refers to. A release aborts no signal, so a call with a listener would never be garbage
- * collected. The call therefore gets a plain signal that follows the combined one, unless it borrows a lock: see `abort-listener-cleanup.ts`.
- * Removing the listeners when the call ends would not be enough, because un-awaited work can add a listener later.
+ * Prevents a memory leak through `lease.signal`. A call may combine several signals with `AbortSignal.any`. Node keeps such a signal in
+ * memory for as long as it has a listener and has not aborted, and a normal release aborts nothing. So the application gets a plain signal
+ * instead, which follows the combined one and can be garbage collected.
+ *
+ * Removing the listeners when the call ends would not be enough, because un-awaited work can add one later. Nested calls that reuse an
+ * outer lock are handled in `abort-listener-cleanup.ts`.
  */
 
 /** Keeps each controller of {@link weakFollowerOf} in memory for as long as the application keeps that controller's signal. */
@@ -10,8 +12,8 @@ const followers = new WeakMap<AbortSignal, AbortController>();
 const collected = new FinalizationRegistry<() => void>((stopListening) => stopListening());
 
 /**
- * Returns a controller that aborts when `combined` aborts. `combined` refers to the controller only weakly, so the caller must keep a
- * reference to it.
+ * Returns a controller that aborts when `combined` aborts, and that `combined` doesn't keep in memory. Whoever uses the controller must
+ * keep a reference to it, or it is garbage collected.
  */
 export function weakFollowerOf(combined: AbortSignal): AbortController {
   const follower = new AbortController();
@@ -23,8 +25,8 @@ export function weakFollowerOf(combined: AbortSignal): AbortController {
   const stopListening = (): void => combined.removeEventListener('abort', abort);
   const abort = (): void => {
     stopListening();
-    // Removes the entry from the `FinalizationRegistry`. The stack trace of the abort reason may refer to the locked call, which the
-    // registry would otherwise keep in memory.
+    // After the abort, no cleanup is needed. Unregistering also prevents a leak: the `FinalizationRegistry` keeps the abort reason in
+    // memory, and that error's stack trace may refer to the locked call.
     collected.unregister(reference);
     reference.deref()?.abort(combined.reason);
   };

@@ -56,8 +56,8 @@ export class LockRuntime implements WaitPolicy {
   }
 
   /**
-   * Runs one call of a locked method. It is an arrow function, so that `LockHost` can call it without going through a proxy of this
-   * provider.
+   * Runs one call of a locked method. It is an arrow function, so that it can be called without its object. `@nestjs/observe` wraps this
+   * provider in a proxy, which would add spans to every locked call.
    */
   readonly run = <T>(call: CallSpec, work: () => Promise<T>): Promise<T> =>
     call.eventSource === undefined ? this.runOnce(call, work) : this.runEvent(call, work);
@@ -124,9 +124,10 @@ export class LockRuntime implements WaitPolicy {
   }
 
   /**
-   * Requests one lock from its strategy. An event handler waits by the rules of `EventWaits`. Any other call gets a shorter wait once the
-   * shutdown has begun. A scheduled job that has taken a scheduled time for itself may retry after a rejection, because no other server
-   * will run that time.
+   * Requests one lock from its strategy, with special rules for three kinds of calls:
+   * - An event handler waits longer, and retries: see `EventWaits`.
+   * - Any other call gets a shorter wait once the shutdown has begun.
+   * - A scheduled job may retry after a rejection if this server has reserved the run, because the other servers skip that run.
    */
   request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease> {
     if (keyRequest.wait !== undefined) return this.eventWaits.acquire(keyRequest.wait, keyRequest, send);

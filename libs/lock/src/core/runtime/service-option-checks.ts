@@ -51,14 +51,16 @@ export class ServiceOptionChecks {
    */
   check(label: string, written: object | number): void {
     if (typeof written === 'number') throw numberForOptions(label, written);
-    // Durations that are numbers cause no warning here, because the caller may have computed them.
+    // Warns of a duration that seems to lack its unit, such as `ttl: '30'`. Only text is checked, because a number may have been computed.
     const warnings = missingUnitWarnings(label, written, []);
     if (warnings.length > 0 && this.throttle.allows(label)) logOptionWarnings(warnings);
   }
 
   /**
-   * Turns the option `signal` into a real signal, or ignores it with a warning. A strategy adds its listener only once the call is in the
-   * store's queue. If that threw for an invalid signal, the lock would later be granted to a call that has already failed.
+   * Returns a usable `AbortSignal` for the option `signal`, or ignores an invalid value with a warning.
+   *
+   * An invalid signal must not reach the strategy, which adds its abort listener only after it has queued the call in the store. If that
+   * step threw, the store would later grant the lock to a call that has already failed.
    */
   readSignal(label: string, given: Partial<AbortSignal> | null | undefined): AbortSignal | undefined {
     if (!given) return undefined;
@@ -74,11 +76,11 @@ export class ServiceOptionChecks {
   }
 
   /**
-   * Checks the option `transaction` for the methods that can't begin one, such as `acquire` and `observe`. The option is accepted if the
-   * lock itself is a transaction, or if the caller is inside a transactional call.
+   * Checks the option `transaction` for the methods that can't begin a transaction, such as `acquire` and `observe`. The option is accepted
+   * if there is a transaction anyway: from `typeormLock()`, or from an outer locked call.
    *
    * @param written - the option `transaction` as the caller wrote it
-   * @param runsWork - whether the method runs work, as `run` does. Then the module's default counts too.
+   * @param runsWork - whether the method takes a callback, as `observe` does. Then the module's default counts too.
    * @throws {LockConfigurationError} the caller expects a transaction, and would get none.
    */
   checkTransaction(call: CallSpec, written: LockOptions['transaction'], runsWork: boolean): void {

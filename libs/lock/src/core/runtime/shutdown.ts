@@ -66,7 +66,7 @@ interface ApplicationParts {
     endClaims(): Promise<void>;
     /** Writes the pending records of jobs, and waits for a second at most. */
     flush(): Promise<void>;
-    /** Like `flush`, and records the remaining runs as interrupted. */
+    /** Writes the pending records of scheduled jobs, and marks the runs that have not finished as interrupted. Waits a second at most. */
     close(): Promise<void>;
   };
   readonly transactions?: { close(): Promise<void> };
@@ -129,7 +129,7 @@ export class Shutdown {
     const { waiting, holding } = this.calls;
     const { jobs, transactions, consumers } = this.application;
     const holderTime = strategies.shutdownTimeout;
-    // The time in which an event must get its lock, even if its `waitTime` is longer.
+    // During the shutdown, an event handler may wait this long for its lock, even if its `waitTime` is longer.
     const eventTime = Math.max(SHUTDOWN_STEP_TIMEOUT_MS, holderTime / 2);
 
     // The phase `retiring`: this server starts no more scheduled jobs, and becomes no leader. The application is about to close what its
@@ -143,13 +143,14 @@ export class Shutdown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // An event that arrives after `acceptsUntil` would have less than a second left to get its lock. So it is treated like any other call
-    // that begins during the shutdown, which may wait for a second.
+    // Waiting events are dropped after `eventTime`. An event that arrives in the last second of that time would hardly get to wait. So it
+    // is treated as an ordinary call instead, which may wait for a full second during the shutdown.
     events.acceptsUntil = drainingSince + eventTime - SHUTDOWN_STEP_TIMEOUT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, SHUTDOWN_STEP_TIMEOUT_MS);
     await this.waitWhile(hasOldWaiters, SHUTDOWN_STEP_TIMEOUT_MS);
-    // `rejectWaiters` also costs each waiting event its place in the store's queue, so it runs only if an ordinary waiter is left.
+    // Rejects the ordinary calls that are still waiting, but only if there are any. `rejectWaiters` hits waiting event handlers too, which
+    // then retry, and lose their position in the store's queue.
     if (hasOldWaiters()) {
       warnOfWaiters(waiting, drainingSince);
       strategies.rejectWaiters();
@@ -161,24 +162,24 @@ export class Shutdown {
     await this.waitWhile(anyOf(holding), holderTime);
     // The records of jobs are written here, because the application may close the store's connection in its next hook.
     await this.waitFor(jobs?.flush(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
-    // Before Nest 12.7, or 12.8 with a Socket.IO gateway, message consumers close only after the last HTTP request. Until then they fetch
-    // events that may be lost. That last request may be awaiting an in-process event, so in-process events may wait only a second while a
-    // consumer is open.
+    // While a message consumer is open, in-process events such as those of `@OnEvent` may wait only a second for their locks. Before Nest
+    // 12.7 (12.8 with a Socket.IO gateway), consumers close only after the last HTTP request, and that request may be awaiting such an
+    // event. Meanwhile the consumers keep fetching messages that may be lost.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true)
         events.dropInProcessEvents(performance.now() - SHUTDOWN_STEP_TIMEOUT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
-    // The phase `events`: waits for the event handlers. A handler that gets its lock at the last moment has as much time to run as any
-    // holder.
+    // The shutdown phase `events` waits for the event handlers: up to `eventTime` until they have their locks, and then up to `holderTime`
+    // more until they have finished.
     clearInterval(consumerTimer);
     await this.waitWhile(() => events.backlog.size > 0, eventTime);
     clearTimeout(eventTimer);
     events.drop();
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
-    // Calls that began during the shutdown get a second, even if an earlier holder has used up all the time.
+    // Calls that began during the shutdown get one more second to finish, even if waiting for earlier calls has used up `shutdownTimeout`.
     let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, SHUTDOWN_STEP_TIMEOUT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
@@ -198,8 +199,8 @@ export class Shutdown {
       const until = Math.min(began + followUpTime, latestEnd);
       while (this.waited < until && hasFollowUps()) {
         await this.waitWhile(hasFollowUps, until);
-        // A locked method that an `afterCommit()` callback has called gets as much time as other calls that began during the shutdown. So
-        // it keeps its lock at least until `shutdownTimeout` is over.
+        // The callbacks may have called locked methods, so those are awaited too. They may use the rest of the callbacks' time, or of
+        // `shutdownTimeout` if that ends later.
         lastCallsEnd = Math.max(lastCallsEnd, until);
         await finishLateCalls();
       }
@@ -248,8 +249,9 @@ export class Shutdown {
       });
     } catch (error) {
       const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;
-      // The store may be unavailable only because Nest has closed the database. `whenUnavailable: 'run'` must not apply then, so the call
-      // gets a `LockShutdownError`.
+      // Two errors are replaced by a `LockShutdownError`. One is a timeout of a wait that the shutdown has shortened. The other is an
+      // unavailable store: Nest may just have closed the database, and `whenUnavailable: 'run'` must not run the method without its lock
+      // then.
       throw isCutShort || error instanceof LockUnavailableError ? refusal : error;
     }
   }

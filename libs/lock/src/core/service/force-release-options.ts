@@ -11,8 +11,8 @@ export interface ForceReleaseOptions {
   /** The `strategy` of the holder's call, if it has named one. */
   readonly strategy?: string;
   /**
-   * Frees only the holder with this `lease.token`, which may have become text or a bigint on its way. `token: undefined` is
-   * refused. `redisLock()`, `sqlLock()` and `memoryLock()` check tokens.
+   * Releases the lock only if its holder has this `lease.token`. The token may also be given as text or as a bigint. An explicit `token:
+   * undefined` throws. Supported by `redisLock()`, `sqlLock()` and `memoryLock()`.
    *
    * @defaultValue all holders lose the lock
    */
@@ -22,7 +22,8 @@ export interface ForceReleaseOptions {
 }
 
 /**
- * The option names that are accepted without a token. Applications may pass on all the options of the holder's call, method, job or leader.
+ * The options that `forceRelease` accepts without a `token`. Most are unused here, but an application may pass the same options object with
+ * which it took the lock.
  */
 const KNOWN_OPTIONS: readonly string[] = [
   ...Object.keys(LOCK_OPTIONS),

@@ -58,8 +58,8 @@ export interface Candidate {
   /** Ends this process's part in the election when it aborts, as the shutdown does. */
   readonly signal: AbortSignal | undefined;
   /**
-   * True for `LockService.lead`, whose caller gets errors. Without a caller, as with `@Leader`, no error ends the election, because nobody
-   * would notice.
+   * Whether some code awaits the election, and so can get its errors. True for `LockService.lead`. False for `@Leader`, where nobody would
+   * see an error, so no error ends the election.
    */
   readonly hasCaller: boolean;
   readonly work: (signal: AbortSignal, lease: Lease) => Promise<void>;
@@ -90,8 +90,8 @@ export class LeaderElection {
   async run(): Promise<void> {
     const { withdrawal: signal, quotedKey } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
-    // Lists of locks recognise a leader by this label, also in other processes.
-    // So the ordinary events of `@Leader` have the label `LockService.lead` too, and `method` names the leading method for those lists.
+    // Every leader's call has the label `LockService.lead`, even with `@Leader`, so its ordinary lock events have that label too. Lists of
+    // locks recognize a leader by the label, also in other processes. They get the name of a `@Leader` method from `method`.
     const call = {
       keys: [key],
       label: LEADER_LABEL,
@@ -108,8 +108,8 @@ export class LeaderElection {
         isFirst = false;
         if (await this.runTerm(lease)) return;
       } catch (error) {
-        // Decides whether the error only comes from stopping. Early in the shutdown, this process no longer applies for leadership, but may
-        // still be leading. If the leader's work fails then, the error must still be logged.
+        // Ends the loop silently if the election was stopped, which explains the error. A process that only waits to lead is stopped early
+        // in the shutdown (`signal`). A leader is stopped later (`stop`), so a failure of its work in between is still logged.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
         if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
         // Only the first attempt throws a configuration error. A later one can't come from the options: the store may have restarted with a
@@ -117,7 +117,8 @@ export class LeaderElection {
         if (hasCaller && isFirst && error instanceof LockConfigurationError) throw error;
         // oxlint-disable-next-line no-useless-assignment -- the next round of the loop reads it
         isFirst = false;
-        // The wait is endless, so only `TestLocks.makeBusy` causes a `LockBusyError`. It simulates another leader, which is no failure.
+        // A `LockBusyError` is not logged, because it only means that another process leads. It happens only in tests with
+        // `TestLocks.makeBusy`, because a real wait for the leadership never times out.
         const isFollower = lease === undefined && error instanceof LockBusyError;
         if (!isFollower)
           logFailure(

@@ -37,7 +37,7 @@ export interface LockRunOptions<Result = unknown> extends LockOptions<Result> {
   readonly signal?: AbortSignal;
 }
 
-/** {@link LockRunOptions} as they may be typed. */
+/** Like {@link LockRunOptions}, but numbers and switches may also be text, such as `'30s'` or `'false'`. */
 export type RunSettings<Result> = Settings<Omit<LockRunOptions, 'whenBusy'>> &
   Pick<LockRunOptions<Result>, 'whenBusy'>;
 
@@ -49,7 +49,7 @@ export type LockAcquireOptions = Pick<
 
 /** How a process applies for leadership. All durations are milliseconds. */
 export interface LeadOptions {
-  /** The name of a strategy of `forRoot`. It must be shared, or every process leads. */
+  /** The name of a strategy of `forRoot`. All processes must share its store, or each of them becomes a leader. */
   readonly strategy?: string;
   /**
    * How long a crashed, paused or disconnected leader keeps the others from leading.
@@ -76,9 +76,11 @@ export interface LockServiceParts {
   readonly events: LockEvents;
   /** Lists the locks of all processes. */
   readonly list: (options: LockListOptions) => Promise<LockList>;
-  /** The application's own scheduled jobs. */
+  /** Lets `jobs()` and `forgetJob()` first bring the stored records of this application's scheduled jobs up to date. */
   readonly jobs?: {
-    /** Writes this process's pending events to the records of its jobs. Resolves when that is done, or after a second. */
+    /**
+     * Writes what this process has not yet stored about its jobs, such as a finished run. Resolves when that is done, or after a second.
+     */
     flush(): Promise<void>;
   };
 }
@@ -157,17 +159,18 @@ export class LockService {
   }
 
   /**
-   * Runs work in one process at a time, the leader. The process leads until the work ends: for work that subscribes and
-   * returns, use `@Leader`. The work's signal aborts when the leadership ends, for whatever reason, and at the latest when another
-   * process may lead.
+   * Runs work in only one process at a time, the leader. The process leads until the work ends. For work that subscribes to something and
+   * then returns, use `@Leader`. If the work fails, the process tries to become the leader again.
    *
-   * Resolves when the work is done, `signal` aborts or the application shuts down. A leader's work is stopped only after the hooks
-   * `onModuleDestroy`, so don't await it there. If the work fails, the process applies again. Use a strategy of scope 'shared' whose
-   * lock is no transaction, such as `redisLock()`.
+   * The work's signal aborts when the leadership ends for any reason, at the latest when another process may lead.
    *
-   * The `holdAtMost` and `holdAtLeast` of the module's `defaults` don't apply to a leader.
+   * Resolves when the work is done, the option `signal` aborts, or the application shuts down. Don't await it in `onModuleDestroy`, because
+   * the work is stopped only after those hooks.
    *
-   * @throws {LockConfigurationError} an option can't be right.
+   * Use a strategy that all processes share and that doesn't lock inside a transaction, such as `redisLock()`. The `holdAtMost` and
+   * `holdAtLeast` of the module's `defaults` don't apply to a leader.
+   *
+   * @throws {LockConfigurationError} an option is invalid.
    */
   async lead(
     key: string,
@@ -194,18 +197,18 @@ export class LockService {
   }
 
   /**
-   * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The
-   * stream fails when the lock is lost. Unsubscribing also ends the waiting.
+   * Subscribes to a stream inside a lock. The lock is held until the stream completes, fails or is unsubscribed from. The stream fails when
+   * the lock is lost. Unsubscribing also cancels the wait for the lock.
    *
-   * It can't have a transaction of its own, because a subscriber could cut it off halfway. So it refuses `typeormLock()`, and needs
-   * `transaction: false` if the module's `defaults` ask for a transaction.
+   * The stream can't have a transaction of its own, because a subscriber could cut that transaction off halfway. So this method refuses
+   * `typeormLock()`, and needs `transaction: false` if the module's `defaults` ask for a transaction.
    */
   observe<T>(
     key: string | readonly string[],
     source: (lease: Lease) => Observable<T>,
     options?: Settings<LockAcquireOptions> & { readonly transaction?: false },
   ): Observable<T>;
-  /** The same, for an object of options that other calls share. */
+  /** Subscribes to a stream inside a lock. This overload accepts an options object that is also used for other calls. */
   observe<T>(
     key: string | readonly string[],
     source: (lease: Lease) => Observable<T>,
@@ -234,8 +237,10 @@ export class LockService {
   }
 
   /**
-   * The locks that calls hold or wait for now, those in trouble first. With `redisLock()`, it asks all processes. Otherwise it lists the
-   * calls of this process, and of others the held locks with `sqlLock()`, and the troubled ones with `typeormLock()`.
+   * Lists the locks that calls hold or wait for now. Locks in trouble, such as stuck ones, come first.
+   *
+   * The list always has the calls of this process. What it shows of other processes depends on the strategy: all calls with `redisLock()`,
+   * the held locks with `sqlLock()`, and the locks in trouble with `typeormLock()`.
    *
    * @example
    * ```ts
@@ -265,9 +270,10 @@ export class LockService {
   }
 
   /**
-   * Deletes the record of a job that no longer exists. A job that does gets a new one at its next start or run.
+   * Deletes the stored record of a scheduled job that was removed from the application. If the job still exists, it gets a new record at
+   * its next start or run.
    *
-   * @returns whether there was one.
+   * @returns whether there was a record.
    * @throws {LockUnavailableError} a store can't be reached.
    */
   async forgetJob(key: string, options: ForgetJobOptions = {}): Promise<boolean> {
@@ -290,12 +296,15 @@ export class LockService {
   }
 
   /**
-   * Takes a lock away from its holder, whose signal aborts as soon as it notices. For emergencies: the holder may still be
-   * running. With a `token`, only that holder loses the lock, so another process can end it, and may do so late or twice.
+   * Takes a lock away from its holder. This is for emergencies, because the holder may still be running. The holder's signal aborts as soon
+   * as its process notices the loss.
    *
-   * @returns whether a call held it, or with a `token` whether that holder did.
-   * @throws {LockConfigurationError} the strategy can't do so, the token is none, or an unknown option stands in its place.
-   * Nothing was released.
+   * With a `token`, only the holder with that `lease.token` loses the lock. So another process can safely end that holder's lock, even late
+   * or twice.
+   *
+   * @returns whether a call held the lock. With a `token`, whether that holder did.
+   * @throws {LockConfigurationError} the strategy doesn't support this, the token is invalid, or there is an unknown option and no token.
+   *   Nothing was released.
    * @throws {LockUnavailableError} the store did not answer. The lock may have been released.
    */
   async forceRelease(key: string, options: ForceReleaseOptions = {}): Promise<boolean> {
@@ -333,7 +342,8 @@ async function awaitQuery<T>({ runtime }: Partial<LockServiceParts>, query: Prom
   try {
     return await query;
   } catch (error) {
-    // A subclass of the error is never replaced, because an application may catch the subclass that its custom strategy throws.
+    // During the shutdown, a plain `LockUnavailableError` is replaced by one that blames the shutdown. A subclass is kept, because it comes
+    // from a custom strategy, and the application may catch it by its class.
     const isPlain = error instanceof LockUnavailableError && error.name === LockUnavailableError.name;
     if (!isPlain || !runtime?.shutdown?.isClosing) throw error;
     throw new LockUnavailableError(

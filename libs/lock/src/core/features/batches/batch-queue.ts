@@ -28,8 +28,8 @@ export interface StoreRequest {
   readonly at: number;
   readonly waitTime: number;
   /**
-   * Whether this shared lock request may wait beyond the `waitTime` of the calls that were queued before it was sent. The store can't time
-   * those calls out, so a timer must.
+   * Whether this request may still be waiting when the `waitTime` of a call that was queued earlier is over. A timer must then reject that
+   * call, because the store's response would come too late.
    */
   readonly outlastsCalls: boolean;
 }
@@ -69,9 +69,11 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Plans the next lock request for the queued calls. Normally it waits for a whole `waitTime`, because a series of short requests would
-   * never reach the head of the store's queue. During an outage, the request ends at the oldest call's deadline, because only the store's
-   * response tells whether that call fails as busy or as unavailable.
+   * Decides how long the next lock request for the queued calls waits. Normally that is a whole `waitTime`, because a series of short
+   * requests would never reach the head of the store's queue.
+   *
+   * During an outage, the request waits only until the oldest call's time is over. That call needs the store's response by then, to know
+   * whether it fails as busy or as unavailable.
    */
   request(now: number): StoreRequest {
     const { lastResponse, waitTime } = this;
@@ -90,15 +92,15 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Called when the store has rejected a request. Removes and returns the calls that fail with it: those whose own `waitTime` would not
-   * have lasted longer than the request.
+   * Called when the store has rejected the lock request for the queued calls. Removes and returns the calls that fail with it. A call that
+   * could wait longer than the request did stays queued for the next request.
    */
   refused(request: StoreRequest, now: number, isUnavailable: boolean): readonly Call[] {
     const { waitTime } = this;
     this.lastResponse = isUnavailable ? 'unavailable' : 'answered';
     const latest = request.waitTime === waitTime ? request.at : request.at + request.waitTime - waitTime;
-    // A call with `waitTime: 0` that arrived during the request gets a new request, because the store's response may be older than the
-    // call.
+    // A call with `waitTime: 0` that arrived after the request was sent doesn't fail. It gets a new request, because the lock may have
+    // become free before the call arrived.
     return this.take(({ since }) => since <= latest || (waitTime > 0 && since + waitTime <= now));
   }
 
@@ -125,7 +127,7 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 }
 
-/** Divides calls into runs, as a queue would. */
+/** Splits calls into batches of up to `maxItems` items, in their order, by the same rule as {@link BatchQueue}. */
 export function runsOf<Call extends BatchCandidate>(
   calls: readonly Call[],
   maxItems: number,
@@ -138,10 +140,9 @@ export function runsOf<Call extends BatchCandidate>(
 }
 
 /**
- * Returns a test for whether the next call still fits into a run of `maxItems`. The first call always fits, because a call's list is never
- * split.
- *
- * An empty list counts as a call too, so it takes the lock and runs the method even if no other call waits.
+ * Returns a function that is given the queued calls in order, and tells whether each still fits into a batch of `maxItems` items. The first
+ * call always fits, because a call's list is never split. A call with an empty list is treated like any other, so the method runs for it
+ * even if no other call waits.
  */
 function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
   let [calls, count] = [0, 0];
@@ -191,7 +192,8 @@ function textOf(value: unknown): string | undefined {
       if (value === null) return 'null';
       // If the calls of a run have equal ObjectIds, the method gets the object of the first call.
       const hex = hexOfObjectId(value);
-      // The text includes the ObjectId's class, because a MongoDB driver rejects an ObjectId from another version of bson.
+      // Two ObjectIds count as the same argument only if their classes match too. A MongoDB driver rejects an ObjectId from another version
+      // of bson, so one can't stand in for the other.
       return hex && `#${identityOf((value as object).constructor ?? Object)}:${hex}`;
     }
   }

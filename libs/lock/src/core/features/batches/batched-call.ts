@@ -12,15 +12,15 @@ import type { BatchCandidate } from './batch-queue.js';
  */
 export class BatchedCall extends AsyncResource implements BatchCandidate {
   readonly since = performance.now();
-  /** Resolves to this call's part of the results. Undefined until the call has joined a run. */
+  /** Resolves to the results for this call's own items. Undefined until the call has been chosen for a batch. */
   part: (() => Promise<unknown[]>) | undefined;
-  /** Whether the call's last wait has ended without the lock. */
+  /** Whether the call's latest attempt to get the lock has failed. */
   isRefused = false;
   private resolve: (() => void) | undefined;
   private reject: ((error: unknown) => void) | undefined;
   private onAbort: (() => void) | undefined;
 
-  /** @param reports - report the call's lock events, one per key, in the order in which the keys are taken */
+  /** @param reports - one reporter per key, in the order in which the keys are locked. Each emits the lock events for its key. */
   constructor(
     readonly batch: BatchPart,
     private readonly reports: readonly LockReporter[],
@@ -52,12 +52,15 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
     });
   }
 
-  /** Called when the call has left its queue, after which its signal can no longer cancel it. */
+  /** Stops listening to the call's abort signal. A call can be cancelled only while it is in the queue for a batch. */
   stopListening(): void {
     if (this.onAbort !== undefined) this.signal?.removeEventListener('abort', this.onAbort);
   }
 
-  /** Reports that the call got no lock. If {@link part} is set, the call runs without the lock (`whenUnavailable: 'run'`). */
+  /**
+   * Emits the lock events of a call that got no lock, and rejects its wait. If {@link part} is set, the events say that the method runs
+   * anyway, because of `whenUnavailable: 'run'`.
+   */
   refused(error: unknown): void {
     const { reports } = this;
     const key = error instanceof LockError ? error.key : undefined;
@@ -104,7 +107,11 @@ export class SharedRun {
     }
   }
 
-  /** @param inside - runs the method in its lock and transaction */
+  /**
+   * Runs the method once, with the items of all calls in the batch.
+   *
+   * @param inside - runs the method in its lock and transaction
+   */
   start(inside: (method: () => Promise<readonly unknown[]>) => Promise<readonly unknown[]>): void {
     const { calls } = this;
     const { method, self, otherArgs } = (calls.at(0) as BatchedCall).batch;

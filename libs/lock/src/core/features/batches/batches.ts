@@ -59,8 +59,8 @@ export class Batches {
   }
 
   /**
-   * Awaits a call's results through the instrumentation's `hold()`. If that hook throws, the error is only logged: the shared run already
-   * has the call's items, so the caller must not be told that they were rejected.
+   * Awaits a batched call's results inside the instrumentation's `hold()` hook. If the hook throws, the error is only logged. The batch
+   * processes the call's items anyway, so the call must not fail.
    */
   private hold(event: LockEvent, part: () => Promise<unknown>): Promise<unknown> {
     const { instrumentation } = this.app;
@@ -129,12 +129,12 @@ class BatchScheduler {
   private timer: NodeJS.Timeout | undefined;
   private isClosed = false;
   /**
-   * When the store begins to grant locks again after a restart, as with the grace period of Redis, according to the store's last
-   * `LockBusyError`.
+   * After a restart, Redis grants no locks for a grace period. This is when that period ends, according to the store's last
+   * `LockBusyError`. The errors that the queued calls get report the remaining time.
    */
   private graceEndsAt = 0;
 
-  /** @param call - any one of the queued calls, for the keys and the label */
+  /** @param call - any one of the queued calls. They all have the same keys and method name, which are read from this one. */
   constructor(
     private readonly app: BatchParts,
     private readonly call: CallSpec,
@@ -207,8 +207,8 @@ class BatchScheduler {
     if (isUnavailable && this.options.whenUnavailable === 'run')
       for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
     for (const [index, call] of calls.entries()) {
-      // The store's `LockBusyError` says how long the shared request has waited. A call that has waited for a different time gets its own
-      // error.
+      // A `LockBusyError` says how long its call has waited. The store's error has the duration of the batch's request, so each call that
+      // has waited for a different time gets a new error.
       const isOwn = !(error instanceof LockBusyError) || (index === 0 && !request.outlastsCalls);
       call.refused(isOwn ? error : this.busy(call, error));
     }
@@ -221,7 +221,8 @@ class BatchScheduler {
   }
 
   /**
-   * Closes the queue or schedules its next request. This must happen before any listener or method runs, because those may add new calls.
+   * Called when the store has granted or rejected the lock. Schedules the next lock request if calls are still queued, and otherwise closes
+   * the queue. This must happen before any listener or method runs, because those may add new calls.
    */
   private afterResponse(): void {
     clearTimeout(this.timer);

@@ -1,20 +1,23 @@
 /**
- * Counts the waiting events, and keeps them from exhausting the heap. A new event never pushes out an older one.
+ * Keeps the events that wait for a lock from exhausting the heap. An event handler may wait for minutes, so events can pile up. A new event
+ * never pushes out an older one.
  *
  *     the heap    a new event
  *     has room    waits as long as it may
  *     is full     gets one non-waiting try, because its key may be free. It is dropped at once if it would overtake an earlier
  *                 event for one of its keys, or if too many tries are under way
  *
- * Each handler of a message broker has an equal part of a reserve, so that a flood of other events leaves room for the broker's prefetched
- * messages. In a full heap, a handler loses its part if it has most of the events that came while the heap filled. A handler also loses its
- * part if its share of all waiting events reaches one half divided by the number of those handlers, so one eighth with four handlers. With
- * a heap limit of 512 MB, each of four handlers has room for 1,024 events.
+ * The heap counts as full once the process has used about two thirds of what was free when events began to pile up.
  *
- * Buffers are outside the heap, so they can fill the machine's memory unnoticed. Very large events can also exhaust a small heap, such as 2
- * MB each in 128 MB.
+ * In a full heap, the handlers of message brokers still have a reserve, so that a flood of other events leaves room for prefetched
+ * messages. Each handler has an equal part: 1,024 events with four handlers and a heap limit of 512 MB. A handler that floods the heap
+ * itself can't use its part. That is so if:
  *
- * The heap counts as full once the process has used about two thirds of what was free when the backlog began.
+ * - most of the events that came while the heap filled are its own, or
+ * - it has too many of all waiting events: half with one handler, a quarter with two, an eighth with four.
+ *
+ * Two cases are not covered. Buffers are outside the heap, so they can fill the machine's memory unnoticed. Very large events can exhaust a
+ * small heap, such as 2 MB each in 128 MB.
  */
 import type { LockOptions } from '../../../contracts/options/lock-options.js';
 import { storedKey } from '../../../contracts/keys/stored-key.js';
@@ -28,8 +31,8 @@ import type { CallSpec } from '../../call/call-spec.js';
 const RESERVE_PER_MB = 8;
 
 /**
- * When the heap is full, a new event may only request its lock once, without waiting. This is the most such requests at a time. Each takes
- * as much memory as a waiting event, and lasts for seconds if the store doesn't respond.
+ * When the heap is full, a new event can't wait, and gets only one non-waiting request for its lock. At most this many such requests run at
+ * a time. Each takes as much memory as a waiting event, and lasts for seconds if the store doesn't respond.
  */
 const MAX_TRIES = 300;
 
@@ -37,9 +40,9 @@ const MAX_TRIES = 300;
 const MIN_MEASURED_EVENTS = 20;
 
 /**
- * The fraction of the free heap that the waiting events may use, counting the memory that their locks will need. When a store recovers from
- * an outage, all waiting keys get their locks at once, which takes 2 to 4 KB more per key. V8 ends a process that keeps collecting garbage
- * in a heap which is four fifths full.
+ * The heap counts as full if the waiting events would use this fraction of the free heap once they get their locks. After an outage, all
+ * waiting keys get their locks at once, which takes 2 to 4 KB more per key. The limit is below four fifths, where V8 ends a process that
+ * keeps collecting garbage.
  */
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
@@ -51,8 +54,8 @@ export class Backlog {
   /** The number of waiting events for each handler of a message broker, by the handler's label. */
   private readonly ofBrokers = new Map<string, number>();
   /**
-   * The numbers of waiting events (`size` and `ofBrokers`) from just before the heap began to fill. They show which handler has caused the
-   * growth since.
+   * A snapshot of the counts of waiting events, in total and per broker handler, from just before the heap began to fill. Comparing it with
+   * the current counts shows which handler has filled the heap.
    */
   private before = { size: 0, ofBrokers: new Map<string, number>() };
   /** The number of waiting events for each normalized key. */

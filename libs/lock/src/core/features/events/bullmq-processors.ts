@@ -1,9 +1,11 @@
 /**
- * Puts a BullMQ job back into its queue if its processor gets no lock. BullMQ may not be installed, so nothing is imported from it.
+ * Puts a BullMQ job back into its queue if its processor gets no lock. A job has one attempt by default, so a busy lock would otherwise
+ * fail the job for good, although its method has not run. Waiting longer for the lock is no alternative, because that would occupy the
+ * worker.
  *
- * A job has one attempt by default, so a busy lock would fail the job for good, although its method has not run. The job doesn't wait for
- * minutes as an event does, because it would occupy the worker. A worker with a concurrency of 1 keeps the order of its jobs, so its job
- * returns to the front of the queue.
+ * If the worker has a concurrency of 1, the job returns to the front of the queue, so that the jobs stay in order.
+ *
+ * BullMQ may not be installed, so nothing is imported from it.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockShutdownError } from '../../../contracts/lock-error.js';
@@ -12,7 +14,10 @@ import { isTransient } from './event-waits.js';
 /** The metadata key of `@Processor` from `@nestjs/bullmq`. It is set on the class, whose method `process` gets a job and its token. */
 const PROCESSOR = 'bullmq:processor_metadata';
 
-/** How often a job may be started before it fails. With the default `waitTime`, that adds up to the ten minutes that an event may wait. */
+/**
+ * A BullMQ job that gets no lock is put back into its queue, until it has been started this many times. With the default `waitTime`, that
+ * takes about ten minutes, which is as long as an event handler waits for its lock.
+ */
 const MAX_STARTS = 100;
 
 const DELAY_MS = 1_000;
@@ -52,7 +57,8 @@ export function processJob(
   return call(() => (hasBegun = true)).catch(async (refusal: Error) => {
     const job = Object(given) as QueueJob;
     const isPassing = isTransient(refusal) || refusal instanceof LockShutdownError;
-    // A worker always passes a token. Without one, the application has called `process` itself, and gets the error.
+    // The job is put back only if its method has not begun, the error is temporary, and a worker made the call. A worker always passes a
+    // token. Without one, the application has called `process` itself, and gets the error.
     if (hasBegun || !isPassing || typeof token !== 'string') throw refusal;
     const isOrdered = job.moveToWait !== undefined && concurrencyOf(host) === 1;
     if (!mustGoBack(job, isOrdered)) throw refusal;
@@ -77,8 +83,9 @@ function concurrencyOf(host: { readonly worker?: { readonly concurrency?: number
 }
 
 /**
- * Whether the library must put the job back. A scheduled job comes again by itself, and its repeats would pile up. A job with `attempts` is
- * retried by BullMQ, but behind newer jobs, so it is put back only if the order matters.
+ * Whether a BullMQ job that got no lock must be put back into its queue. A repeating job is not, because it comes again by itself, and its
+ * repeats would pile up. BullMQ itself retries a job with `attempts`, but behind newer jobs. So such a job is put back only if the order of
+ * the jobs matters.
  */
 function mustGoBack(
   { opts, repeatJobKey, attemptsStarted = Infinity }: QueueJob,

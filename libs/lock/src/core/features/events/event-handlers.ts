@@ -55,11 +55,11 @@ interface Listener {
 }
 
 /**
- * Returns where the events of a handler come from, or undefined if the method is no event handler. Reads the method from the prototype, as
- * Nest does, so that the metadata of all decorators is there.
+ * Detects whether a method is an event handler, and returns where its events come from. Returns undefined for any other method, even one
+ * with a long `waitTime`. Only event handlers get a memory limit for their waits, retries after an error of the store, and more time at
+ * shutdown.
  *
- * Other methods are ordinary calls, even with a long `waitTime`. Their waiters have no memory limit, fail if the store returns an error,
- * and give up sooner at shutdown.
+ * The method is read from the prototype, as Nest does, so that the metadata of all decorators is there.
  */
 export function eventSourceOf(prototype: object, propertyKey: string | symbol): EventSource | undefined {
   const method: unknown = Reflect.get(prototype, propertyKey);

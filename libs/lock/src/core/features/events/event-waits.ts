@@ -93,8 +93,8 @@ export class EventWaits {
     const wait = this.waitOf(call);
     let hasBegun = false;
     /**
-     * Whether there is enough memory for the event to wait, to request its lock only once, or for neither. Undefined while the event is
-     * treated as an ordinary call.
+     * What the free heap allows this event: to wait for its lock, to request the lock once without waiting, or nothing. Undefined while the
+     * event is treated as an ordinary call.
      */
     let admission: Admission | undefined;
     const begin = (): void => {
@@ -102,8 +102,8 @@ export class EventWaits {
       hasBegun = true;
       this.queuesOf(wait).noteSuccess();
     };
-    // An un-awaited event that was emitted inside a lock begins as an ordinary call, with a short wait. That outer lock may end during the
-    // first attempt, so each attempt checks again whether the event may get the long wait of an event handler.
+    // Whether the event may start the long wait of an event handler. It may not while it is inside another lock, and then waits as briefly
+    // as an ordinary call. Each attempt checks again, because the outer lock may have ended meanwhile if the event was not awaited.
     const mayJoin = (): boolean =>
       admission === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
@@ -132,11 +132,11 @@ export class EventWaits {
   /**
    * Acquires one lock for an event handler, and retries while the event has time left.
    *
-   * The handler keeps the locks of its earlier keys meanwhile. Only with `typeormLock()` does the handler release them and begin again,
-   * every five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
+   * A handler with several keys keeps the locks that it already has meanwhile. With `typeormLock()`, it instead releases them and starts
+   * again every five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
    *
-   * With `redisLock()`, the queue in Redis keeps a key's events in order across processes. An event that retries after an error of Redis
-   * can lose its position there.
+   * A retry can change the order of events. With `redisLock()`, the events of all processes queue in Redis, and an event that retries after
+   * an error of Redis can lose its position.
    */
   async acquire(
     wait: EventWait,
@@ -164,9 +164,9 @@ export class EventWaits {
         return await send({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
-        // With the default `whenUnavailable: 'run'`, the executor catches this error and runs the method without its lock. If this request
-        // was only a test of whether the store is back (a probe), `hasResponded` stays true, so that the events which were held back retry
-        // and run too.
+        // If the module's default is `whenUnavailable: 'run'`, an outage is not retried: the executor catches this error, and runs the
+        // method without its lock. `hasResponded` stays true on purpose. The events that were held back during the outage then retry, and
+        // run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
         hasResponded = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
@@ -222,7 +222,8 @@ export class EventWaits {
    * joins no batch, because the later calls of that batch would inherit its `waitTime: 0`.
    */
   private asOneTry(call: CallSpec, wait: EventWait): CallSpec {
-    // A handler that was configured to wait gets an error if the lock is busy, so that its event is not skipped silently.
+    // The handler would normally wait for a busy lock, but now can't. So a busy lock gives an error here, whatever `whenBusy` says.
+    // Otherwise the event could be skipped silently.
     const waits = resolveLockOptions(call.options, this.defaults).waitTime > 0;
     const whenBusy = waits ? (): Promise<never> => Promise.reject(noRoom(wait)) : call.options.whenBusy;
     const options = { ...call.options, waitTime: 0, whenBusy };
@@ -237,8 +238,8 @@ export class EventWaits {
     if (this.isOver(wait)) return false;
     if (!(error instanceof LockShutdownError))
       return wait.isPatient && isTransient(error) && endsAt - performance.now() > MIN_RETRY_MS;
-    // The shutdown's `rejectWaiters` rejects all waiters, but is meant only for ordinary calls, so an event retries once. A second
-    // `LockShutdownError` means that the strategy has closed.
+    // An event retries after its first `LockShutdownError`. Early in the shutdown, the strategy rejects all waiting calls, although event
+    // handlers may wait longer. A second `LockShutdownError` means that the strategy has closed.
     const isFirst = !wait.wasRejected;
     wait.wasRejected = true;
     return isFirst;
@@ -256,7 +257,8 @@ export class EventWaits {
 function withWait(call: CallSpec, wait: EventWait, maxWait: number, now: number): CallSpec {
   if (!wait.isPatient) return { ...call, wait };
   const left = Math.max(0, maxWait - (now - wait.since));
-  // A call with `batch` gets the full `maxWait` instead of its remaining time, because all calls of a batch share one call's options.
+  // The event waits for the time that it has left. With the option `batch`, it gets the full `maxWait` instead, because one call's options
+  // apply to all calls in a batch.
   return {
     ...call,
     wait,

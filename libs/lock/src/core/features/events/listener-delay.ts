@@ -1,12 +1,13 @@
 /**
- * Delays the locked call of an event listener that needs its sender's key. The **sender** is the code that emitted the event.
+ * Delays an event listener that needs a lock which the emitting code holds. The emitting code is called the **sender**.
  *
- * A sender can't await a listener of `emit()` or `publish()`. If the listener borrowed the sender's key at once, both would run in parallel
- * under one lock. So the listener's call waits until the sender's method has ended, and is then an un-awaited nested call like any other.
- * If the transaction of a watched database client keeps the key, the call waits until that transaction has ended, because the listener's
- * reads would run outside the transaction.
+ * `emit()` and `publish()` don't await their listeners. If a listener reused the sender's lock at once, both would run in parallel under
+ * one lock. So the listener waits until the sender's method has ended, and then reuses the lock like any un-awaited nested call.
  *
- * A listener of `emitAsync()` counts as a part of its sender, but only while `emitAsync()` waits for it.
+ * The lock may be kept by a transaction that the listener's queries would not join, because the library only observes that database client.
+ * The listener then waits until the transaction has ended, so that it can read what was written.
+ *
+ * A listener of `emitAsync()` is not delayed for as long as `emitAsync()` awaits it.
  */
 import { AsyncResource } from 'node:async_hooks';
 import { MAX_TIMER_MS } from '../../../utils/with-timeout.js';
@@ -43,8 +44,9 @@ interface BlockingSender {
 }
 
 /**
- * Checks whether the values contain a `tx` or entity manager of the transaction. The check runs outside any request's async context,
- * because an ORM also finds transactions through that context, which each listener inherits from the code that emitted the event.
+ * Checks whether an event listener was explicitly given a transaction: whether one of the values is its `tx` or entity manager.
+ * `AsyncResource.bind` runs the check outside the listener's async context. The listener inherits that context from the emitting code, so
+ * the ORM would find the transaction there even if it was not passed.
  */
 const isAmong = AsyncResource.bind((transaction: TransactionScope, values: readonly unknown[]) =>
   transaction.isAmong(values),
@@ -98,8 +100,8 @@ export function waitForSender(
       const blocker = blockingSenderAt(frame, strategy, key, given);
       if (blocker !== undefined) return waitFor(blocker, call, typed, own);
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
-      // If the event or the arguments contain this transaction, the listener wants to use it. The search stops here, because the
-      // transaction would be over by the time a method further out ends.
+      // Walks outwards from the code that emitted the event, and makes the listener wait for the first method or transaction that holds the
+      // key. After that wait, this function is called again, and finds any holder further out.
       if (
         isAmong(frame.transaction, given) ??
         coordinator.findTransactionByHandle(given) === frame.transaction
@@ -111,7 +113,8 @@ export function waitForSender(
 }
 
 /**
- * Whether a listener's call has a transaction, and a key that the code which emitted the event holds, itself or through its transaction.
+ * Whether an event listener's call writes data that the emitting code has locked. That is assumed if the call has a transaction, and needs
+ * a key that is held by the emitting code or by that code's transaction.
  */
 function writesWithKeyOf(
   { frame }: Sender,
@@ -163,11 +166,12 @@ function blockingSenderAt(
 }
 
 /**
- * Makes a listener's call wait until the method or transaction that emitted the event has ended. If that method awaits the listener's
- * result, they deadlock, and only a timeout can detect that. So after the timeout the emitting method fails, even if it is merely slow. The
- * listener then proceeds, which ends the deadlock.
+ * Makes a listener's call wait until the method or transaction that emitted the event has ended. If the emitting method awaits the
+ * listener's result, the two deadlock, and only a timeout can detect that. So after the timeout the emitting method fails, even if it is
+ * merely slow, and the listener proceeds.
  *
- * @param own - the listener's own calls and savepoints, which the emitting method may need
+ * @param own - the calls and savepoints that the listener is inside. The wait is recorded on them, so that a deadlock is detected if the
+ *   emitting method needs one of them.
  */
 function waitFor(
   blocker: BlockingSender,
@@ -187,7 +191,7 @@ function waitFor(
   const wait = { blockers: () => [blocker.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
   void blocker.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
-  // The empty `outsideLocks()` makes MikroORM forget the committed transaction in which the event was emitted. That transaction would
-  // reject the listener's queries.
+  // Calling `outsideLocks()` has a side effect: MikroORM forgets the transaction in which the event was emitted. That transaction is
+  // committed by now, and would reject the listener's queries.
   return blocker.end.then(() => outsideLocks(() => undefined));
 }

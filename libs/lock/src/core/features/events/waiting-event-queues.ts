@@ -59,7 +59,9 @@ export class EventQueues {
    * map sends the next request that tests the store.
    */
   private readonly paused = new Map<string, PausedQueue>();
-  /** The events that were held back during an outage, and may now request their locks again, with the oldest last. */
+  /**
+   * The events that were held back during an outage of the store, and may now request their locks again. The oldest is last in the list.
+   */
   private toWake: Parked[] = [];
   private timer: NodeJS.Timeout | undefined;
   private isProbing = false;
@@ -79,7 +81,7 @@ export class EventQueues {
   pause(key: string, order: number, failure: Error): void {
     this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set(), isOpening: false });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
-      // The request of an event whose own options limit its wait (not `isPatient`) is not aborted, because such an event never retries.
+      // Only later events that can retry are aborted. An event never retries if its handler's own options limit the wait (not `isPatient`).
       if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
       this.delete(key, attempt);
       attempt.controller.abort(failure);
@@ -88,9 +90,10 @@ export class EventQueues {
   }
 
   /**
-   * Holds an event back if the store has rejected an earlier event for its key, and resolves to what the event does next. Returns undefined
-   * if the event may request its lock at once. After the instruction 'probe', which tests whether the store is back, the caller must call
-   * {@link probed}.
+   * Keeps the events for one key in order during an outage: if the store has rejected an earlier event, this event is held back. Resolves
+   * to what the event does next. Returns undefined if the event may request its lock at once.
+   *
+   * An event that gets the instruction 'probe' tests whether the store is back, and must report the result to {@link probed}.
    */
   park(wait: EventWait, endsAt: number): Promise<Instruction> | undefined {
     const queue = this.paused.get(wait.key);
@@ -104,8 +107,8 @@ export class EventQueues {
   }
 
   /**
-   * Called when an event handler's method has begun. Resets the growing delay between the requests that test whether the store is back. A
-   * granted lock alone doesn't prove that the outage is over, because the call's transaction may still fail to begin.
+   * Called when an event handler's method has begun, which proves that an outage is over. Resets the backoff between the requests that test
+   * the store. A granted lock alone is no proof, because the call's transaction may still fail to begin.
    */
   noteSuccess(): void {
     if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;

@@ -3,8 +3,10 @@ import { isOverlong } from '../../../contracts/keys/lock-key.js';
 const MAX_FIXED_KEYS = 100;
 
 /**
- * Guesses whether a job uses the same keys at every run. The decorator doesn't tell: `'sync:<this.region>'` and `() => 'report'` are fixed,
- * while `'mail:<user>'` makes millions of keys. So the first 100 keys of each job count as fixed.
+ * Guesses whether a scheduled job uses the same keys at every run. A store may keep extra state for such keys, because they are few.
+ *
+ * The decorator's key doesn't tell: `'sync:<this.region>'` and `() => 'report'` are fixed, while `'mail:<user>'` makes millions of keys. So
+ * the first 100 keys of each job count as fixed.
  */
 export class FixedKeys {
   private readonly keys = new Set<string>();

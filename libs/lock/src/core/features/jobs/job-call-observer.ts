@@ -33,7 +33,10 @@ export async function watchCalls(watcher: CallWatcher, work: () => unknown): Pro
   }
 }
 
-/** Makes a locked call through `run`, and notifies the watcher in the async context if that watcher is for this method. */
+/**
+ * Makes a locked call through `run`. If the scheduler of a job is watching this method, tells it that the call was made, and when the
+ * method's body begins.
+ */
 export function runWatched<T>(
   call: CallSpec,
   work: () => Promise<T>,
@@ -44,7 +47,8 @@ export function runWatched<T>(
   if (watcher?.label !== call.label) return run(call, work);
   const result = run({ ...call, retriesAfter: watcher.retriesAfter }, () => {
     watcher.entered(currentLease());
-    // The body runs without the watcher, because it may call the same method again, even on another object.
+    // Hides the watcher from the method's body. The body may call the same method again, even on another object, and that call must not be
+    // mistaken for the scheduled one.
     return context.run(undefined, work);
   });
   watcher.called(result);

@@ -39,7 +39,10 @@ export type JobEventPayload =
 
 export type JobEvent = JobEventPayload & {
   readonly job: JobName;
-  /** The schedules of this process's other jobs with the same key. They tell the jobs' records apart if the methods have the same label. */
+  /**
+   * The schedules of this process's other jobs with the same key. If such a job has the same method name too, this list keeps its record
+   * from being mistaken for this job's.
+   */
   readonly siblings: readonly string[];
   readonly at: number;
   /** The next scheduled time after `at`, as this process has planned it. */
@@ -52,9 +55,8 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  // Creates the job's record if there is none. Scheduled times up to `usedUntil` are never caught up. It is the time of this write, and not
-  // of the event, because the store may have lost its data in between, including which times have run. Catching up an earlier time could
-  // then run it twice.
+  // Creates the job's record if there is none. `usedUntil` is set to now, so that the option `catchUp` runs no earlier scheduled time. The
+  // event's own time would be too early: the store may have lost its data since the event, and a run from that period would be repeated.
   const old = found ?? {
     ...job,
     since: event.at,
@@ -99,8 +101,8 @@ function changedBy(event: JobEvent, job: StoredJob, now: Clocks): StoredJob {
 }
 
 /**
- * Updates a record whose job may have a new schedule. If a run of the old schedule is overdue, the job stays overdue. But no scheduled time
- * from before the change is caught up.
+ * Updates a job's record if the job's schedule has changed. If a run of the old schedule is overdue, the job stays overdue. But the option
+ * `catchUp` never runs a scheduled time from before the change.
  */
 function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJob {
   if (job.schedule === name.schedule) return { ...job, ...name };
@@ -116,8 +118,8 @@ function rescheduled(job: StoredJob, { job: name, at, next }: JobEvent): StoredJ
 }
 
 /**
- * Updates the record of a stopped job that is scheduled again. The scheduled times during the stop don't count as missed. One that was
- * missed before the stop stays overdue, and can be caught up until the next scheduled time.
+ * Updates the record of a job that was stopped and is now scheduled again. Runs that fell due during the stop don't count as missed. A run
+ * that was missed before the stop stays overdue, and the option `catchUp` can still run it until the next scheduled time.
  */
 function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   const { stoppedAt } = job;
@@ -134,7 +136,10 @@ function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
   };
 }
 
-/** Updates a record after a scheduled run, which proves that a server still fires the job, and shows that server's schedule. */
+/**
+ * Updates a job's record when a server has started a scheduled run. The run shows that the job is not stopped after all, and which schedule
+ * that server uses.
+ */
 function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: StoredRun): StoredJob {
   const job = startedAt > old.since + ROLLOUT_MS ? rescheduled(old, event) : old;
   if (job.schedule !== event.job.schedule) return job;
@@ -155,8 +160,8 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
-    // `due` is the first scheduled time that has not run yet. Only ended runs move it forward, because an active run may still be waiting
-    // for the key, and be skipped.
+    // Moves `due`, the first scheduled time that has not run yet, past the runs that have ended. An active run doesn't count, because it
+    // may still be waiting for the lock, and may end up being skipped.
     due: all.reduce((due, each) => (isAlive(each, now) ? due : laterOf(due, each.next)), job.due),
     runs: all.filter((each) => each === ended || active.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
@@ -164,8 +169,8 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
 }
 
 /**
- * Removes a skipped run from the record. Its scheduled time still counts as not run, unless the key was held by another run of the same
- * job.
+ * Removes a run from the job's record after the run was skipped because the lock was busy. If another run of the same job held the lock,
+ * the skipped time counts as done. Otherwise it still counts as not run.
  */
 function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const runs = job.runs.filter(({ id }) => id !== run.id);

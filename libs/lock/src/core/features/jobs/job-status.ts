@@ -24,9 +24,9 @@ function awaitedTick(job: StoredJob): Due | null {
 }
 
 /**
- * The current time by the clock of the servers that run the job. It is derived from the store's clock, because the clock of the reading
- * process may be wrong. But if the reader's clock is further ahead than any server's may be, the store's clock must have fallen behind, and
- * the reader's clock sets a lower bound.
+ * Estimates the current time on the servers that run the job. The estimate comes from the store's clock, because this process's clock may
+ * be wrong. But it is never more than the tolerated clock error behind this process's clock. A larger gap means that the store's clock has
+ * fallen behind.
  */
 function serverTimeOf({ skew }: StoredJob, now: Clocks): number {
   return Math.max(now.store - skew, now.own - MAX_CLOCK_ERROR_MS);
@@ -57,8 +57,8 @@ export function isMissed(job: StoredJob, { tick, at }: Due): boolean {
 export function recordOf(key: string, job: StoredJob, now: Clocks): JobRecord {
   const { label, strategy, schedule, runs, lastSuccess } = job;
   const newest = runs.at(-1);
-  // If several runs are active, the oldest holds the key, and is shown as the last run. A later run whose server has died was only waiting
-  // for that key, so it is not shown as interrupted.
+  // Chooses the run to show as the job's last. If several runs are active, that is the oldest, because it holds the lock. The newer ones
+  // only wait for the lock, so they are not shown as interrupted if their server dies.
   const last = (newest?.outcome === 'running' && runs.find((run) => isAlive(run, now))) || newest;
   const lastRun = last && runOf(last, now);
   const before = last && runs.slice(0, runs.indexOf(last)).findLast((run) => !isAlive(run, now));

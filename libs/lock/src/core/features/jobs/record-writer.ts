@@ -54,8 +54,8 @@ export class RecordWriter {
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    // Each `skipped` event is queued under its own run's id, so that these events don't replace each other, unless too many are queued. The
-    // record may already show the skipped run as started, and only that run's own `skipped` event removes it.
+    // Normally a newer event replaces a queued one with the same topic. A `skipped` event must not be replaced: the record may show its run
+    // as started, and only this event corrects that. So its topic is the run's id, unless too many events are queued.
     const topic =
       event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);
@@ -70,7 +70,7 @@ export class RecordWriter {
     if (this.waiting.size > 0) await this.read().catch(() => undefined);
   }
 
-  /** Writes the waiting events, and resolves to the jobs of the key. */
+  /** Writes the queued events to the store, and resolves to the current records of all jobs with this job's key. */
   read(): Promise<KeyRecords> {
     if (this.queued !== undefined) return this.queued;
     const queued = this.last.then(() => this.write());

@@ -26,8 +26,8 @@ export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> 
   readonly startedAt: number;
   readonly endedAt?: number;
   /**
-   * The job's next scheduled time after the run's last heartbeat. Null if the schedule has no further time, and absent for a run that a
-   * test has started with `fireTick`.
+   * The job's next scheduled time, as of the last time that this run was written to the record. Null if the schedule has no further time.
+   * Absent for a run that a test has started with `fireTick`.
    */
   readonly next?: Due | null;
   /** For a running run: the time at which it counts as interrupted unless it writes again, by the store's clock. */
@@ -63,8 +63,8 @@ export interface StoredJob extends JobName {
   /** Whether the job counts as stopped because a process has started with the job disabled. */
   readonly isDisabled?: boolean;
   /**
-   * Whether some processes have kept running the job after others disabled it, as with batch servers beside web servers. A process that
-   * starts with the job disabled then no longer marks the job as stopped.
+   * True if the job is disabled on some servers and runs on others, for example on workers but not on web servers. Normally a server that
+   * starts with the job disabled marks the job as stopped. With this flag, it doesn't.
    */
   readonly isMixed?: boolean;
   /** By how many milliseconds the store's clock was ahead of the clock of the last server that wrote this record. */

@@ -42,8 +42,8 @@ export function claimKey({ at, until }: Tick, key: string): string {
 }
 
 /**
- * Whether some process has really taken one scheduled time of a job, by locking its {@link claimKey}. That this key is busy doesn't prove
- * it, because the key can also be busy after a request whose response was lost, or in the grace period after a restart of the store.
+ * Whether some process has really reserved one scheduled run of a job, by locking its {@link claimKey}. A busy key alone is no proof. The
+ * key is also busy if the store's response to a request was lost, and all keys are busy for a while after the store restarts.
  */
 export async function isClaimed(strategy: LockStrategy, key: string, tick: Tick): Promise<boolean> {
   const claim = await strategy.inspect?.(claimKey(tick, key));
