@@ -8,7 +8,7 @@ import {
   type INestApplication,
 } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
-import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, LockService, outsideLocks } from 'nestjs-distributed-lock';
 import { lockedRow, typeormLock, type TypeormLockSettings } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import { printed } from '../support/printed';
@@ -112,14 +112,15 @@ describeWithTwin('MySQL', 'a key that names no row', (bench, isPostgres) => {
     }
   });
 
-  it('leaves noRollbackFor in force for another call that throws the same error object', async () => {
-    const shared = new NotFoundException();
-    const locks = await start({ stock: { entity: Stock, notFound: () => shared } });
+  it('rolls back such a caller also if it made the inner call in outsideLocks()', async () => {
+    const locks = await start({ stock: { entity: Stock, notFound } });
     const { manager } = bench.dataSource;
-    await expect(locks.run('stock:2', () => 1)).rejects.toBe(shared);
-    const count = () => manager.update(Stock, 1, { quantity: 5 }).then(() => Promise.reject(shared));
-    await expect(locks.run('cart:1', count, { noRollbackFor: [NotFoundException] })).rejects.toBe(shared);
-    expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 5 });
+    const credit = () => outsideLocks(() => locks.run('stock:2', () => 1));
+    const transfer = () => manager.update(Stock, 1, { quantity: 5 }).then(credit);
+    await expect(locks.run('cart:1', transfer, { noRollbackFor: [NotFoundException] })).rejects.toThrow(
+      'No stock',
+    );
+    expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 0 });
   });
 
   it('stays a LockKeyError if it has too many or too few values', async () => {

@@ -1,4 +1,5 @@
 /** The options of a lock: their types, their defaults, and the checks of their values. */
+import { processGlobal } from '../../utils/process-global.js';
 import { MAX_TIMER_MS } from '../../utils/with-timeout.js';
 import { LockConfigurationError, LockError, type LockBusyError } from '../lock-error.js';
 import type { OptionNames } from './unknown-option-check.js';
@@ -315,12 +316,28 @@ export function checkCombinations(options: LockOptions | ResolvedLockOptions, wh
   }
 }
 
-/**
- * Whether a call commits although its method has thrown this error. A `LockError` never counts, even with `[Error]`: it comes from a
- * nested call or a refused query, in the middle of the method's work.
- */
+/** Whether a call commits although its method has thrown this error, because `noRollbackFor` lists the error's class. */
 export function keepsWrites(error: unknown, { noRollbackFor }: Pick<LockOptions, 'noRollbackFor'>): boolean {
-  return noRollbackFor?.some((type) => error instanceof type) === true && !(error instanceof LockError);
+  return noRollbackFor?.some((type) => error instanceof type) === true && !alwaysRollsBack(error);
+}
+
+/**
+ * Whether an error rolls a call back even with `noRollbackFor: [Error]`. A `LockError` does, because it comes from a nested call or a
+ * rejected query, in the middle of the method's work. So does an error that {@link inPlaceOfLockError} has marked.
+ */
+export function alwaysRollsBack(error: unknown): boolean {
+  return error instanceof LockError || replacementErrors.has(error as object);
+}
+
+const replacementErrors = processGlobal('replacement-errors', () => new WeakSet<object>());
+
+/**
+ * Marks an error from the option `notFound` of `typeormLock()`, which a caller gets instead of a `LockError` if a key names no row.
+ * Without the mark, a transfer to a missing account would commit its first half if `noRollbackFor` lists `NotFoundException`.
+ */
+export function inPlaceOfLockError(error: Error): Error {
+  replacementErrors.add(error);
+  return error;
 }
 
 /** The options that can be defaults of the module. */

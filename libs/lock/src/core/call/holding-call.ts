@@ -20,11 +20,6 @@ export interface HoldingCall extends CallNode {
    * rejects one of the call's writes.
    */
   deferredError?: Error | undefined;
-  /**
-   * The application's own errors for missing rows, which the option `notFound` of `typeormLock()` has created inside this call. They always
-   * cause a rollback, even if `noRollbackFor` lists them.
-   */
-  notFoundErrors?: Set<unknown> | undefined;
   /** The error that the call's work threw, if any. */
   readonly failure?: { readonly error: unknown } | undefined;
   /** Aborts when one of the call's locks is lost. */

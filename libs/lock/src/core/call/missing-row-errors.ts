@@ -4,7 +4,6 @@
  */
 import { Logger } from '../../utils/logger.js';
 import { processGlobal } from '../../utils/process-global.js';
-import { callsAround } from './holding-call.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
 
 /** What a strategy adds to its `LockTargetNotFoundError`. */
@@ -19,16 +18,6 @@ const missingRows = processGlobal('missing-rows', () => new WeakMap<object, Miss
 
 export function withMissingRow(error: Error, row: MissingRow): Error {
   missingRows.set(error, row);
-  return error;
-}
-
-/**
- * Marks an error from the application's option `notFound`, which is thrown if the table row that a key names doesn't exist. All outer
- * locked calls then roll back, even if their `noRollbackFor` lists the error's class. Otherwise a transfer to a missing account would
- * commit its first half.
- */
-export function inPlaceOfLockError(error: Error): Error {
-  for (const call of callsAround()) (call.notFoundErrors ??= new Set()).add(error);
   return error;
 }
 

@@ -4,6 +4,7 @@
  * method. The same goes for a `noRollbackFor` that has no effect, because another transaction rolled the writes back.
  */
 import { HttpException } from '@nestjs/common';
+import { alwaysRollsBack } from '../../contracts/options/lock-options.js';
 import { Logger } from '../../utils/logger.js';
 import type { CallTransactions } from '../call/transaction-port.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
@@ -28,7 +29,6 @@ const OTHER_ROLLBACKS = {
 interface EndedCall {
   readonly label: string;
   readonly transactions: CallTransactions;
-  readonly notFoundErrors: ReadonlySet<unknown> | undefined;
 }
 
 export class RollbackWarning {
@@ -39,8 +39,7 @@ export class RollbackWarning {
   /** Called when a call has failed. Warns if the call wrote something and then threw a 401, 403 or 429. */
   note(call: EndedCall, error: unknown, isBatch: boolean): void {
     if (!(error instanceof HttpException) || !REFUSALS.includes(error.getStatus())) return;
-    if (!call.transactions.hasWritten || this.seen.has(error) || call.notFoundErrors?.has(error) === true)
-      return;
+    if (!call.transactions.hasWritten || this.seen.has(error) || alwaysRollsBack(error)) return;
     this.seen.add(error);
     this.warn(
       call,

@@ -268,7 +268,7 @@ async function catchNoRollbackErrors<T>(
   try {
     return await work(locked.lease);
   } catch (error) {
-    if (!keepsWrites(error, locked.options) || locked.notFoundErrors?.has(error) === true) throw error;
+    if (!keepsWrites(error, locked.options)) throw error;
     locked.failure = { error };
     return undefined as T;
   }

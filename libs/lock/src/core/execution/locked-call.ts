@@ -89,7 +89,6 @@ export class LockedCall implements Lender, LeasedCall {
   args: readonly unknown[] | undefined;
   heldSince = Infinity;
   deferredError: Error | undefined;
-  notFoundErrors: Set<unknown> | undefined;
   failure: { readonly error: unknown } | undefined;
   private whenDone: Latch<void> | undefined;
   /** Whether the locked method is running at the moment. Never true for `acquire()` and `lead()`, which have no method. */

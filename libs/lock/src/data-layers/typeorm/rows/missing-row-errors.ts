@@ -7,7 +7,8 @@ import {
   type LockKeyError,
 } from '../../../contracts/lock-error.js';
 import { printable, resourceOf, unescapeSegment } from '../../../contracts/keys/lock-key.js';
-import { inPlaceOfLockError, withMissingRow } from '../../../core/call/missing-row-errors.js';
+import { inPlaceOfLockError } from '../../../contracts/options/lock-options.js';
+import { withMissingRow } from '../../../core/call/missing-row-errors.js';
 import { isSameColumn } from './column-values.js';
 import { type KeyColumn, TRANSFORMED_VALUES, uniqueKeysOf } from './key-columns.js';
 
