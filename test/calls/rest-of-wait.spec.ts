@@ -10,7 +10,7 @@ import { TcpProxy } from '../support/tcp-proxy';
 // A second would be an upper time.
 jest.mock('../../libs/lock/src/contracts/lock-strategy', () => ({
   ...jest.requireActual<object>('../../libs/lock/src/contracts/lock-strategy'),
-  LATE_ANSWER_MS: 600_000,
+  MIN_RESPONSE_TIME_MS: 600_000,
 }));
 
 const OPTIONS = { waitTime: 200, whenUnavailable: 'run' } as const;

@@ -7,10 +7,10 @@ jest.mock('../../libs/lock/src/sql/sql-text-analysis', () => ({
 }));
 
 jest.mock('../../libs/lock/src/transactions/state/interleave-delays', () => ({
-  LOOK_INTERVAL_MS: 0,
-  MANUAL_PATIENCE_MS: 0,
-  QUERY_PATIENCE_MS: 0,
-  SAVEPOINT_PATIENCE_MS: 0,
+  POLL_INTERVAL_MS: 0,
+  MANUAL_INTERLEAVE_DELAY_MS: 0,
+  QUERY_INTERLEAVE_DELAY_MS: 0,
+  SAVEPOINT_INTERLEAVE_DELAY_MS: 0,
 }));
 
 describePrograms('generated programs, with no table recognised and no idle time,', true);

@@ -9,10 +9,10 @@ import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lo
 import { Stock } from '../support/typeorm/stock.entity';
 import { closeApplications, gate, startCalls, times } from './tenants/application';
 
-// A second would be an upper time. `wait-limit.spec.ts` checks the real one.
+// A second would be an upper time. `call-wait-limit.spec.ts` checks the real one.
 jest.mock('../../libs/lock/src/contracts/lock-strategy', () => ({
   ...jest.requireActual<object>('../../libs/lock/src/contracts/lock-strategy'),
-  LATE_ANSWER_MS: 60_000,
+  MIN_RESPONSE_TIME_MS: 60_000,
 }));
 
 const nothing = () => Promise.resolve();
