@@ -15,12 +15,12 @@ import type { Level } from './state/transaction-level.js';
 import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
 
 /**
- * The transactions of one call. A call has one through `transaction: true`, or because its lock is itself a transaction, as with
- * `typeormLock()`.
+ * Manages the database transactions of one locked call. A call has a transaction through `transaction: true`, or through a strategy that
+ * locks inside a transaction, such as `typeormLock()`.
  *
- * The built-in data layers enter a {@link Transaction} when they begin one. A custom strategy or `LockTransactions` doesn't, so a
- * **stand-in** takes its place. That is a `Transaction` without a connection, which keeps nested locks until the commit, and makes the
- * commit wait for nested calls.
+ * The built-in ORM adapters create a {@link Transaction} object for each transaction. A custom strategy or a custom `LockTransactions`
+ * doesn't, so this class creates a **stand-in**: a `Transaction` without a connection. The stand-in keeps the locks of nested calls until
+ * the commit, and makes the commit wait for those calls.
  */
 export class TransactionsOfCall implements CallTransactions {
   /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
@@ -30,7 +30,10 @@ export class TransactionsOfCall implements CallTransactions {
    * library can't see those transactions, but needs an object that tracks the nested calls until the commit.
    */
   private standIn: Transaction | undefined;
-  /** The transactions in which the call's work has run. Each maps to the call's level there: the whole transaction, or a savepoint. */
+  /**
+   * For each transaction in which this locked call has run: the part that belongs to the call, which is the whole transaction or a
+   * savepoint.
+   */
   private readonly levels = new Map<Transaction, Level>();
 
   constructor(
@@ -91,8 +94,8 @@ export class TransactionsOfCall implements CallTransactions {
     let running: Promise<T> | undefined;
     let stopDepending: (() => void) | undefined;
     const runToCommit = async (transaction: Transaction): Promise<T> => {
-      // Fails the transaction if the call loses a lock. If the transaction is itself the call's lock, as with `typeormLock()`, `runInLock`
-      // has arranged that already.
+      // Fails the transaction if the call loses a lock. With `typeormLock()`, which locks inside this very transaction, `runInLock` has
+      // arranged that already.
       if (transaction !== this.lockTransaction || transaction === this.standIn)
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
@@ -135,8 +138,8 @@ export class TransactionsOfCall implements CallTransactions {
       return entered.runCall(() => this.runIn(entered, work));
     }
     const transaction = entered ?? (this.standIn ??= this.newStandIn());
-    // Fails the transaction when the call's signal aborts. A transaction that is itself a lock notices the loss of that lock, but not that
-    // another lock of the call is lost, or that `holdAtMost` has run out.
+    // With `typeormLock()`, the lock lives in this transaction, so the transaction fails by itself when that lock is lost. It must also
+    // fail when another lock of the call is lost, or `holdAtMost` runs out. The call's signal reports both.
     if (
       this.lockTransaction === undefined &&
       (call.holds.length > 1 || call.options.holdAtMost !== undefined)
@@ -214,9 +217,11 @@ class RequestOfCall implements TransactionRequest {
 }
 
 /**
- * The fencing tokens that the call writes into the lock table, so that the database can reject a holder that has lost its lock. Two kinds
- * of lock are left out: a lock that is itself a transaction needs no such check, and a token that counts in one process only, as with
- * `memoryLock()`, means nothing to other processes.
+ * The fencing tokens that a locked call writes into the lock table. A token is a number that rises with each holder of a lock, so the
+ * database can reject a call that has lost its lock.
+ *
+ * Two kinds of lock are left out. `typeormLock()` locks inside the transaction, and needs no such check. The tokens of `memoryLock()` and
+ * the like mean nothing to other processes.
  */
 function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
   const fences: TransactionFence[] = [];
@@ -230,8 +235,8 @@ function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
 }
 
 /**
- * The transaction that a built-in data layer has just begun or joined for the running call. Such a layer makes the transaction the
- * innermost entry of the async context before it runs the call's work. Undefined with a custom strategy or `LockTransactions`.
+ * The transaction that a built-in ORM adapter has just begun or joined for the running locked call, as found in the async context.
+ * Undefined with a custom strategy or a custom `LockTransactions`, because those put no transaction there.
  */
 function justEntered(): Transaction | undefined {
   const frame = currentFrame();

@@ -15,12 +15,21 @@ import type { Transaction } from './state/transaction.js';
 const RETRY_ADVICE =
   'The store must confirm an old lock before each transactional method. This method has not run, so you can call it again: see docs/guides/long-work.md.';
 
-/** How a data layer writes fences in one transaction. */
+/**
+ * What an ORM's adapter supplies, so that a transaction can write fences. A fence is a row of the lock table with the token of a lock's
+ * latest holder. It lets the database reject a call that has lost its lock.
+ */
 export interface FenceWriter {
   readonly write: FenceTable['write'];
-  /** Whether `write` takes all fences in one round trip. If so, `write` is also called when there are no fences. */
+  /**
+   * Whether `write` sends the tokens of all the call's locks to the database in one round trip. If so, `write` is called even when there
+   * are no tokens.
+   */
   readonly writesAllAtOnce: boolean;
-  /** Set only if the transaction may have read before its lock, so that its snapshot may be older than the lock. */
+  /**
+   * What is needed to check whether another holder of the lock has written since the transaction took its REPEATABLE READ snapshot. Set
+   * only if the transaction may have read before it got its lock.
+   */
   readonly earlierReads?: { readonly snapshot: Snapshot; readonly table: Omit<FenceTable, 'write'> };
   readonly purge: Pick<TablePurge, 'wrote'>;
   /** The name of the lock's strategy, for errors. */
@@ -49,10 +58,11 @@ export async function writeFences(
     const rows = await write(stored);
     group.forEach((fence, index) => checkFence(fence, rows[index], writer.strategy));
     for (const { key } of group) writer.purge.wrote(key);
-    // Collects the locks that the lock store must confirm. The cleanup of old rows in the lock table may have deleted the row of a later
-    // holder, so the successful write of an old token proves nothing.
-    // The tokens of `redisLock()` and `sqlLock()` show their age: they are whole numbers below 2^53, close to the microseconds since 1970.
-    // If a custom strategy's tokens are no such timestamps, every token counts as old, and every call queries its store.
+    // Collects the locks whose tokens are too old to trust, so that the lock store can confirm them. Writing a token fails if a later
+    // holder of the lock has written a higher one. But the lock table's cleanup may have deleted that holder's row since.
+    //
+    // The token itself shows its age: with `redisLock()` and `sqlLock()`, it is about the microseconds since 1970 (below 2^53). If a custom
+    // strategy's tokens are no such timestamps, they all count as old, and every call queries its store.
     doubtful.push(...group.filter((fence, index) => mayHaveLostRow(fence, rows[index])));
   }
   if (doubtful.length > 0) await confirmFences(doubtful);
@@ -60,8 +70,9 @@ export async function writeFences(
 }
 
 /**
- * Runs a transactional call inside a transaction that is open already. The call gets a savepoint, writes its fences, and runs its work. If
- * that transaction is committed first, `afresh` runs the call from its start.
+ * Runs a call with `transaction: true` inside a transaction that is open already. The call gets a savepoint, writes its locks' tokens into
+ * the lock table (`steps.fence`), and runs its method (`steps.work`). If the transaction commits before the savepoint begins,
+ * `steps.afresh` starts the call over.
  */
 export function joinFenced<T>(
   transaction: Transaction,
@@ -77,12 +88,13 @@ export function joinFenced<T>(
 }
 
 /**
- * Queries the stores whether the running call still holds these locks, because a purge may have deleted the rows of later holders. If a
- * lock is still held after its fence is written, no later holder has written, and each later holder will wait for this transaction.
+ * Asks the lock stores whether the running call still holds these locks. Normally the lock table shows that a lock has a later holder, but
+ * the table's cleanup may have deleted that row. Call this after the locks' tokens are written. From then on, any later holder waits for
+ * this transaction.
  *
  * @throws {LockLostError} a lock has expired, although this process has not noticed.
- * @throws {LockUnavailableError} a store is down. The call doesn't wait for the store, because the caller may want to write a fallback, and
- *   has only limited time for that: until its leases, its `holdAtMost` or its open transactions end, or until a shutdown.
+ * @throws {LockUnavailableError} a store is down. This doesn't wait for the store, because the application may want to write a fallback
+ *   before its locks expire, its `holdAtMost` or transactions end, or it shuts down.
  */
 async function confirmFences(fences: readonly TransactionFence[]): Promise<void> {
   const holds = callsAround().flatMap((call) => call.holds);

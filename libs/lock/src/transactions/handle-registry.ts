@@ -22,10 +22,10 @@ const GivenObject = function (object: object): object {
 } as unknown as new (object: object) => object;
 
 /**
- * Stores a handle's transaction in a private field of the handle itself.
+ * Maps a `tx` or entity manager (a handle) to its transaction, by adding a private field to that object.
  *
- * The field works as a `WeakMap` does, and is as invisible. But if the values of a `WeakMap` refer to their keys, the garbage collector
- * keeps them for long, which costs each transaction 15 microseconds.
+ * This works like a `WeakMap`, and is just as invisible to the application. A real `WeakMap` is slower here, because its values would refer
+ * to their keys. The garbage collector keeps such entries for long, which costs each transaction 15 microseconds.
  */
 class HandleRegistry extends GivenObject {
   #target: HandleTarget | undefined;
@@ -70,8 +70,8 @@ export function runInHandleTarget<T>(target: HandleTarget, work: () => T): T {
 }
 
 /**
- * Returns a function that runs work in the transaction or savepoint of a `tx` or entity manager ({@link levelOf}). Returns undefined if the
- * running code is there already, or if the transaction is over.
+ * Returns a function that runs work inside the transaction or savepoint that a `tx` or entity manager belongs to ({@link levelOf}). Returns
+ * undefined if the running code is inside it already, or if the transaction is over.
  */
 export function placeIn(target: HandleTarget): Placement | undefined {
   const { transaction } = target;
@@ -104,8 +104,9 @@ export function findFailedTransaction(args: readonly unknown[]): Transaction | u
 }
 
 /**
- * A TypeORM manager that is injected as a provider may be a proxy, and a proxy lacks the private field. The manager's query runner leads
- * back to the real manager.
+ * Finds the transaction of a TypeORM entity manager that is wrapped in a proxy, as an injected one may be. The library stores the
+ * transaction in a private field of the real manager, and a proxy doesn't show that field. So the real manager is reached through its query
+ * runner.
  */
 function targetBehindProxy(arg: object): HandleTarget | undefined {
   if (!isProxy(arg)) return undefined;

@@ -42,8 +42,8 @@ function isPlain(object: object): boolean {
 }
 
 /**
- * Whether the running code has left a transaction since its begin, although the code still passes on the object that contains the
- * transaction. Code leaves by `outsideLocks()`, or by a call with a transaction of its own, such as the handler of an event.
+ * Whether a transaction that was found in an argument, as in `{ manager }`, must be ignored, because the running code has left it. Code
+ * leaves a transaction through `outsideLocks()`, or through a later call that has its own transaction, such as an event handler.
  */
 function wasLeft({ begunAt, link }: Transaction): boolean {
   const around = levelAround(link.source);

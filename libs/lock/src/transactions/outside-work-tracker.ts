@@ -10,7 +10,8 @@ import type { ConnectedCall, PoolMonitor } from './state/pool-monitor.js';
 import { isLevelFrame, type Transaction } from './state/transaction.js';
 
 /**
- * The transactional calls that have started the running code, as through `outsideLocks()`. The list has an async context of its own,
+ * Code in `outsideLocks()` runs outside the transaction of the locked call that has started it, and needs a second connection.
+ * `startingCalls` remembers those calls, so that the library can notice when they use up the pool. It is a separate `AsyncLocalStorage`,
  * because `outsideLocks()` clears the library's main one.
  */
 const { startingCalls } = processGlobal('outside-work', () => ({
@@ -50,7 +51,10 @@ export function bindStartingCalls<T>(work: () => T): () => T {
   return () => startingCalls.run(calls, work);
 }
 
-/** The nearest call that has started the running code, and still has a connection of this pool. */
+/**
+ * The nearest locked call that has started the running code outside its transaction, as with `outsideLocks()`, and still occupies a
+ * connection of this pool.
+ */
 export function startingCall(pool: PoolMonitor): ConnectedCall | undefined {
   return startingCalls.getStore()?.find((call) => call.pool === pool && !call.isOver);
 }
@@ -60,9 +64,11 @@ export function isInEndHook(pool: PoolMonitor): boolean {
 }
 
 /**
- * Call this when the running code is about to need a connection of the pool. The code may have been started by a hook that runs after a
- * transaction's commit or rollback, while the hook's call keeps its connection only to wait for this code. That call then gives its
- * connection up: at once if transactional calls have all connections, and otherwise once the pool has given out none for a while.
+ * Prevents a deadlock on the connection pool. Call this when the running code is about to need a connection.
+ *
+ * The code may come from a hook that runs after a locked call's commit or rollback. The call keeps its own connection until the hook ends,
+ * so many such calls can fill the pool. This makes the call give its connection up. That happens at once if locked calls have all
+ * connections, and otherwise once the pool has been stuck for a while.
  *
  * @param waits - tells whether the running code is still waiting for a connection
  */

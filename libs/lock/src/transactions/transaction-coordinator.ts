@@ -1,4 +1,7 @@
-/** Decides which existing transaction a locked call runs in: one among its arguments, one that an ORM shows, or the one around the call. */
+/**
+ * Decides which open transaction a locked call joins. That may be one that is passed as an argument, one that the ORM reports as current,
+ * or one that the library's async context shows.
+ */
 import type { LockDefaults } from '../contracts/options/lock-options.js';
 import type { LockTransactions } from '../contracts/lock-transactions.js';
 import type { HoldingCall } from '../core/call/holding-call.js';
@@ -12,7 +15,7 @@ import { isLevelFrame } from './state/transaction.js';
 import { TransactionsOfCall } from './call-transactions.js';
 import { refusalInUntracked } from './guards/untracked-transactions.js';
 
-/** Connects the calls of one application to its transactions. */
+/** The entry point through which the locked calls of one application find, join and begin database transactions. */
 export class TransactionCoordinator implements Coordinator {
   /** @param configured - the `transactions` of `LockModule.forRoot` */
   constructor(
@@ -69,8 +72,9 @@ function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): 
   const { args = [], eventSource, batch } = call;
   const target = findHandleTarget(args);
   if (target !== undefined) return [target];
-  // An event handler doesn't join a transaction that is nested in an argument, as in `{ manager }`, because the sender doesn't wait for the
-  // handler. A batch doesn't join it either, because a batch does the work of several callers.
+  // The arguments may contain a transaction one level down, as in `{ manager }`. An event handler doesn't join that transaction, because
+  // the code that emits the event doesn't wait for the handler. A call with the option `batch` doesn't either, because it works for several
+  // callers at once.
   if (eventSource !== undefined || batch !== undefined) return [];
   const inside = findNestedHandles(args);
   return inside.length > 0 && isTransactional(call) ? inside : [];
@@ -83,8 +87,9 @@ function enterAll<T>(given: readonly HandleTarget[], start: () => Promise<T>): P
 }
 
 /**
- * For `NOT_SUPPORTED`, `typeorm-transactional` begins a transaction and at once hides it from the method. A locked call there must start
- * outside that transaction. The library can see the hiding only one microtask after the begin, so the call waits that long.
+ * Starts a locked call outside a transaction that `typeorm-transactional` has suspended. For `Propagation.NOT_SUPPORTED`, that package
+ * begins a transaction and at once hides it from the method. The hiding shows only one microtask after the begin, so the call waits that
+ * long.
  */
 function outsideSuspended<T>(start: () => Promise<T>): Promise<T> {
   const frame = currentFrame();

@@ -36,8 +36,8 @@ export function checkMikroOrmSetup(
   const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
   const hasFork =
     (isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm));
-  // With a `scope`, MikroORM needs a request context, and some code creates none, such as a seed script. The startup can't know that, so
-  // `checkCall` tests it for each call.
+  // If `MikroOrmModule` has a `scope`, each call needs MikroORM's request context. Some code, such as a seed script, may run without that
+  // context. The startup can't foresee that, so `checkCall` looks for the context before each call.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
     if (hasFork) throw new LockConfigurationError(FIXED_FORK_MESSAGE);

@@ -37,8 +37,9 @@ export function checkTransactionChoices(
 }
 
 /**
- * Whether a lock probably protects database rows, and so should say whether it wants a transaction. Two kinds of lock are exempt: a job
- * (`whenBusy: 'skip'`), whose steps have their own transactions, and a lock that several calls may hold at once.
+ * Whether a locked method probably writes database rows, and so must set the option `transaction` explicitly. Two kinds of method are
+ * exempt. One is a job (`whenBusy: 'skip'`), whose steps have their own transactions. The other has a lock that several calls may hold at
+ * once.
  */
 function guardsRows({ options }: LockedMethod): boolean {
   return Reflect.get(options, 'whenBusy') !== 'skip' && limitOf(options) === undefined;

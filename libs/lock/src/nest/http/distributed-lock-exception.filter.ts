@@ -26,13 +26,13 @@ export const LOCK_HTTP_OPTIONS = Symbol.for('nestjs-distributed-lock:http-option
 const OUTAGE_STACK_INTERVAL_MS = 60_000;
 
 /**
- * Answers errors of locks with a status, `Retry-After`, the error's `code` and a fixed sentence. The details go to the server's
+ * Turns a `LockError` into a response with a status, `Retry-After`, the error's `code` and a fixed message. The details go to the server's
  * log.
  *
- * `LockModule` registers it for HTTP, GraphQL and microservices. Nest applies no global filter to gateways, so add
- * `@UseFilters(DistributedLockExceptionFilter)` to yours.
+ * `LockModule` registers this filter for HTTP, GraphQL and microservices. Nest applies no global filter to gateways, so add
+ * `@UseFilters(DistributedLockExceptionFilter)` to your gateways.
  *
- * Filters of the application come first. One that catches all errors gets these answers from `toHttpException()`.
+ * Your own filters take precedence. If one of them catches all errors, it can get the same responses from `toHttpException()`.
  *
  * @publicApi
  */

@@ -16,7 +16,7 @@ import {
 import { parseSettings, type Settings } from '../../contracts/options/text-settings.js';
 
 /**
- * The HTTP answers to errors of locks: `LockModule.forRoot({ http })`.
+ * The HTTP responses that clients get for lock errors. Set them with `LockModule.forRoot({ http })`.
  *
  * @publicApi
  */
@@ -40,7 +40,8 @@ export interface LockHttpOptions {
    */
   readonly unavailable?: number;
   /**
-   * The header `Retry-After` of answers about busy and unavailable locks, in seconds. A grace period can raise it.
+   * The header `Retry-After`, in seconds, of the responses for a busy or unavailable lock. A lock store that has just restarted may grant
+   * no locks for a while. The header then covers at least the rest of that time.
    *
    * @defaultValue 1
    */

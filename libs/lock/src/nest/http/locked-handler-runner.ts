@@ -2,17 +2,17 @@
  * Runs a route handler inside the lock of `DistributedLockInterceptor.of()`, and decides when the handler has ended. At that point, its
  * transaction commits and its lock is released.
  *
- * The **subscriber** is Nest, through the interceptors that are listed before the locking one. The subscriber **leaves** when it
- * unsubscribes, after a timeout or a hang-up. If the lock has a transaction, the end depends on what the handler returns:
+ * Nest subscribes to the handler's result, and unsubscribes after a timeout or when the client hangs up. If the lock has a transaction, the
+ * end depends on what the handler returns:
  *
- *     shape                       ends                   if it fails   if the subscriber or client leaves
+ *     result                      ends                   if it fails   after a timeout or hang-up
  *     promise                     when it settles        rollback      it runs on
  *     Observable                  when it completes      rollback      it runs on to its first value, and is rolled back 3 s later
  *     Node or web stream          with the response      commit        it commits at that time
  *     file                        with the response      commit        it commits at once
  *
- * With a transaction, `@Sse()` routes and async generators throw, because by hanging up a client could choose between half of their writes
- * and none. Without a transaction, no handler gets the extra 3 s.
+ * Without a transaction, an Observable doesn't get the extra 3 s. `@Sse()` routes and async generators can't have a transaction, because
+ * a client that hangs up would decide how much of their work is stored.
  */
 import { AsyncResource } from 'node:async_hooks';
 import { types } from 'node:util';
@@ -159,7 +159,8 @@ class HandlerRun {
    */
   private readonly onUnsubscribe = (): void => {
     if (this.handler.isEventStream) return this.end();
-    // Until the first value arrives, the handler may be a promise. A promise can't be cancelled, so the handler keeps its lock.
+    // Nest wraps a handler's promise in an Observable, so a handler that has emitted no value yet may be a promise. A promise can't be
+    // cancelled, so the handler keeps its lock.
     if (this.last === undefined) return;
     if (hasSentHeaders(this.handler)) this.end();
     else this.endSoon();

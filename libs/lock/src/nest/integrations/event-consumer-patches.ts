@@ -1,11 +1,11 @@
 /**
- * Two patches for applications that have locked event handlers. An application without such a handler gets neither patch. The patches
- * belong to no ORM, so the option `integrations` doesn't switch them off.
+ * Applies two patches if the application has locked event handlers. They belong to no ORM, so the option `integrations` doesn't switch them
+ * off.
  *
- * | what                                    | why                                                                            |
- * | --------------------------------------- | ------------------------------------------------------------------------------ |
- * | `close` of each microservice's server   | No hook tells when a consumer closes, and a user's transport has no `status`   |
- * | a locked gateway hook or queue listener | A decorator above the lock makes a new promise, which the emitter never catches |
+ * - `close()` of each microservice's server is wrapped, so that the shutdown knows when no more events arrive. Nest has no hook for that,
+ *   and a custom transport has no `status`.
+ * - Each locked gateway hook and queue listener is wrapped, so that a lock error can't crash the process. A decorator above the lock makes
+ *   a new promise, whose rejection the emitter never catches.
  *
  * `event-emitter-patches.ts` and `../queues` wrap the emitters and queues among the providers.
  */

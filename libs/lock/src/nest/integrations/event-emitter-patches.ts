@@ -63,8 +63,8 @@ function isNeverAwaited(listener: Method, options: ListenerOptions | undefined):
 }
 
 /**
- * Wraps an event listener that `emitAsync()` doesn't wait for. The library must treat the listener like one of `emit()`, which runs
- * independently of the sender, even while `emitAsync()` is still waiting for another listener of the event.
+ * Wraps an event listener that `emitAsync()` doesn't await. The wrapper tells the library that the listener runs independently of the code
+ * that has emitted the event, as it does after `emit()`. That holds even while `emitAsync()` still awaits another listener.
  */
 function wrapUnawaitedListener(listener: Method & { readonly _origin?: Method }): Method {
   function wrapper(this: unknown, ...event: unknown[]): void {

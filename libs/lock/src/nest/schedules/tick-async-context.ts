@@ -9,9 +9,9 @@ import { currentFrame, isCall, runAt, type TreeNode } from '../../core/call-tree
 import { outsideLocks } from '../../core/context/outside-locks.js';
 
 /**
- * Performs a scheduled run of a job outside the async context of any locked call or transaction that has failed, because the library
- * rejects writes there. The run stays inside the calls and transactions that are still active, such as a leader's lock or a test's
- * transaction.
+ * Calls `tick`, which is one scheduled run of a job. The job's timer may have inherited the async context of a locked call or transaction
+ * that has failed since. The library rejects writes in such a context, so the run leaves it. The run stays inside the calls and
+ * transactions that are still active, such as a `@Leader` method or a test's transaction.
  */
 export function runOutsideFailedCalls<T>(tick: () => T): T {
   let frame = currentFrame();

@@ -20,9 +20,11 @@ export function dataSourceNames(modules: ModulesContainer): readonly string[] {
 }
 
 /**
- * Returns a function that tells whether a value such as `transaction: '0'` or `'no'` is the name of a data source, or means `false`. An
- * application with a data source per shard or per country may use such names. If the value is no name, that is logged once, because a
- * custom implementation of the option `transactions` can have data source names that no injection token shows.
+ * The option `transaction` takes a boolean, possibly as text, or the name of a data source. So `'0'` or `'no'` may mean `false`, or name
+ * the data source of a shard or country. This returns a function that tells whether such a word names a data source.
+ *
+ * A word that names none is logged once, because a custom implementation of the option `transactions` can have names that the library can't
+ * find.
  */
 export function createDataSourceMatcher(modules: ModulesContainer): (word: string) => boolean {
   const cache = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();

@@ -38,25 +38,31 @@ import { createDataSourceMatcher } from './data-source-names.js';
  * @publicApi
  */
 export interface LockModuleOptions {
-  /** The strategy of all keys without another one. It is required, unless `strategies` has one named `default`. */
+  /**
+   * The default strategy, such as `redisLock()`, which decides where the locks are kept. It is required, unless `strategies` has one named
+   * `default`.
+   */
   readonly strategy?: LockStrategyFactory;
   /**
-   * More strategies by name. A method names one in its `strategy` option, or a strategy names first segments of keys in its
-   * `resources` option.
+   * Further strategies, by name. A method selects one with its `strategy` option. Or a strategy lists the first segments of its keys in its
+   * `resources` option, such as `stock` for `stock:<id>`.
    */
   readonly strategies?: Readonly<Record<string, LockStrategyFactory>>;
-  /** Runs the methods with `transaction: true`: `typeormTransactions()`, or the data layer of another ORM. */
+  /**
+   * Provides the database transactions for methods with `transaction: true`. Pass `typeormTransactions()`, or its counterpart for another
+   * ORM.
+   */
   readonly transactions?: LockTransactionsFactory;
   /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
   readonly integrations?: LockIntegrations;
   /** Traces and measures every lock: `openTelemetry()`. */
   readonly instrumentation?: LockInstrumentation;
-  /** Options of every lock, unless its method sets them. */
+  /** The default options of every lock. A method's own options override them. */
   readonly defaults?: LockDefaults;
-  /** The HTTP answers to errors of locks. */
+  /** The HTTP responses that clients get for lock errors, such as the status for a busy lock. */
   readonly http?: LockHttpOptions;
   /**
-   * How long a shutdown waits for holders, in milliseconds.
+   * How long a shutdown waits for the calls that still hold a lock, in milliseconds.
    *
    * @defaultValue 10000
    */
@@ -73,9 +79,9 @@ export interface LockModuleSettings extends Settings<
 > {
   /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
   readonly integrations?: Settings<LockIntegrations>;
-  /** Options of every lock, unless its method sets them. */
+  /** The default options of every lock. A method's own options override them. */
   readonly defaults?: Settings<LockDefaults>;
-  /** The HTTP answers to errors of locks. */
+  /** The HTTP responses that clients get for lock errors, such as the status for a busy lock. */
   readonly http?: Settings<LockHttpOptions>;
 }
 

@@ -54,7 +54,10 @@ export interface LockedMethodsReport {
   readonly warnings: readonly string[];
   /** The data sources in which locked methods have transactions. Undefined stands for the default data source. */
   readonly dataSources: ReadonlySet<string | undefined>;
-  /** The subset of `dataSources` whose transactions write a fencing token. */
+  /**
+   * Those of `dataSources` that need the lock table. Their transactions write the lock's token into that table, so that the database can
+   * reject a call that has lost its lock.
+   */
   readonly fencedDataSources: ReadonlySet<string | undefined>;
 }
 
@@ -267,7 +270,8 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
       const others = known.get(resource) ?? [];
       const other = others.find(
         (each) =>
-          // In tests, several strategy names refer to the same `TestLocks`, so compare the strategies and not their names.
+          // Two strategies for the same keys are an error. Compare the strategy objects and not their names, because a test may replace
+          // several named strategies with one test double.
           strategies.get(each.strategy) !== strategies.get(strategy) &&
           ((each.method.options.strategy !== undefined && options.strategy !== undefined) ||
             [each.method, method].some((one) => overrulesProvider(strategies, one, resource))),

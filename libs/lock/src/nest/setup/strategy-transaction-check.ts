@@ -35,8 +35,8 @@ export class StrategyTransactions {
   }
 
   /**
-   * Whether a method's option `transaction` may be fulfilled by its locks, because they are transactions themselves, as with
-   * `typeormLock()`. This is for the startup, when the keys are unknown. If the strategy depends on a call's arguments, one fitting
+   * Whether a method may get the transaction that it asks for from its locks alone. That works with `typeormLock()`, which locks inside a
+   * database transaction. This is for the startup, when the keys are unknown. If the strategy depends on a call's arguments, one fitting
    * strategy is enough.
    */
   mayCover(resources: readonly string[], params: TransactionParams): boolean {
@@ -44,8 +44,8 @@ export class StrategyTransactions {
   }
 
   /**
-   * Whether `transaction: false` has no effect on a method: its lock is certainly a transaction itself, as with `typeormLock()`, and the
-   * option switches off no other transaction.
+   * Whether a method would run in a transaction although it has `transaction: false`. That happens if its strategy locks inside a database
+   * transaction, as `typeormLock()` does. The result is true only if that is certain, and the option switches off no other transaction.
    */
   ignoresFalse(resources: readonly string[], strategy: TransactionParams['strategy']): boolean {
     const params = { strategy, transaction: this.options.defaults?.transaction || true };
@@ -53,8 +53,9 @@ export class StrategyTransactions {
   }
 
   /**
-   * Returns one list for each resource (the first segment of a key) of a method. The list says, for each strategy that may lock the
-   * resource, whether that strategy's lock is itself the transaction that the method asks for.
+   * Tells which strategies lock inside the database transaction that a method asks for, as `typeormLock()` can. The result has one list per
+   * resource, which is the first segment of a key, such as `stock` in `stock:<id>`. Each list has one boolean per strategy that may lock
+   * that resource.
    */
   private matchesOf(
     resources: readonly string[],
@@ -75,8 +76,9 @@ export class StrategyTransactions {
     { strategy, transaction }: TransactionParams,
   ): boolean {
     const { factories } = this;
-    // In a test, the doubles of `TestLocks` have no option `resources`, so every key gets the default strategy. To get the same result as
-    // in production, look for the real strategy whose `resources` include the key's first segment.
+    // Finds the strategy that locks this key in production. A strategy can list the first segments of its keys in its option `resources`. A
+    // test double lacks that option, so in a test every key gets the default strategy. That is why the real strategies' factories are
+    // searched here.
     const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
     const metadata =
       claimants.map(metadataOf).find(({ resources }) => resources?.includes(resource)) ??

@@ -21,8 +21,9 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   // Times tell whether the transaction or the lock came first. The async context can't tell, because a locked method may begin the
   // transaction in `outsideLocks()`.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
-  // Tells whether the hold's lock is released before the written transaction ends. That is so if the lock ends with its call, or if another
-  // transaction of the application keeps the lock, and began later than the written one.
+  // Tells whether a lock is released before the commit of the transaction that this statement writes in. That happens if the lock is
+  // released when its call ends. It also happens if the lock lasts until the end of another transaction of the application, which began
+  // later.
   const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
     const keepingTransaction = first.transaction as Transaction | undefined;
     if (keepingTransaction?.root !== first.owner) return first.owner === call;

@@ -36,8 +36,10 @@ export function takesSnapshot(sql: string, isMysql: boolean): boolean {
 }
 
 /**
- * The error for a locked call that would read from a snapshot older than its lock. This is for a transaction whose reads the library sees,
- * but can't rewrite. On MySQL and MariaDB, a read that already has `FOR UPDATE` or the like gets the newest rows, and is allowed.
+ * Returns an error if a locked call's read would miss changes of the lock's previous holder, because the transaction took its REPEATABLE
+ * READ snapshot before it got the lock. This is for transactions whose reads the library can see, but can't rewrite.
+ *
+ * On MySQL and MariaDB, a read with `FOR UPDATE` or the like gets the newest rows, and is allowed.
  */
 export function refusalOfOldRead(
   sql: string,

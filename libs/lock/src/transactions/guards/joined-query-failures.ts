@@ -54,8 +54,9 @@ export class JoinedFailures {
   constructor(private readonly transaction: Transaction) {}
 
   /**
-   * Whether writes are lost by the library's doing, if PostgreSQL has aborted the transaction. That is so if the failed query is one that
-   * the library has moved into the transaction from the injected client, and another statement has written.
+   * Whether the library is to blame for lost writes, if PostgreSQL has aborted the transaction after a failed query. Two things must be
+   * true. The failed query was sent on the injected client, so it ran in the transaction only because the library moved it there. And
+   * another statement has written in the transaction.
    */
   get mayLoseWrites(): boolean {
     const joined = this.failure?.joined;

@@ -20,8 +20,9 @@ import { WriteTracker, writesOf } from './write-tracker.js';
 
 export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
-  // A transactional call may have joined a transaction that the application has begun. The call's writes are then recorded for that
-  // transaction, and count for the call only at the COMMIT.
+  // `joined` is the transaction of a call with `transaction: true`, if the statement runs in one. It is left undefined if the application
+  // has begun that transaction itself. The write is then recorded for the application's transaction, and counts as the call's write only at
+  // the COMMIT.
   const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
   const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);
@@ -35,9 +36,10 @@ export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise
 }
 
 /**
- * Sends the COMMIT of a transaction that the application has begun, unless a locked call around it has lost its lock and has stored nothing
- * yet. The COMMIT stores all writes of the transaction, so it may be the call's first write. The writes count as stored even if the COMMIT
- * fails, because only the response may have been lost.
+ * Sends the COMMIT of a transaction that the application has begun. Rejects instead if this runs in a locked call that has lost its lock,
+ * and the COMMIT would store that call's first writes. Those could overwrite the data of the lock's next holder.
+ *
+ * The writes are recorded as stored even if the COMMIT fails, because only the response may have been lost.
  */
 export function commitUnlessFirstWrite<T>(
   sent: Omit<SentStatement, 'statement'>,

@@ -13,7 +13,7 @@ import { effectOf } from '../../sql/statement-effects.js';
 /** Sends a statement of the library unchanged, and resolves to a response that `rowsOf` can read. */
 export type Ask = (sql: string) => Promise<unknown>;
 
-/** What a client tells the guards about one statement. */
+/** Describes an SQL statement that a database client is about to send, for the checks that decide whether it may be sent. */
 export interface SentStatement {
   readonly statement: Statement;
   /** Undefined for a database whose SQL the library doesn't know. */
@@ -22,21 +22,32 @@ export interface SentStatement {
   readonly ask?: Ask | undefined;
   /** The open transaction that the application has begun on the statement's connection. */
   readonly own?: ApplicationTransaction | undefined;
-  /** The transaction of a transactional call, if the statement runs in one. */
+  /** Set if the statement runs in the transaction of a locked call with `transaction: true`. */
   readonly joined?: Transaction | undefined;
-  /** Whether the statement comes from the client of a data layer, or from a copy of that client. The argument is `LayerSource.client`. */
+  /**
+   * Whether the statement was sent through the given database client, or through a copy of that client. This tells the locked call's own
+   * client (`LayerSource.client`) from a second one, which may write outside the call's transaction.
+   */
   isFromClient?(client: object): boolean;
 }
 
-/** What the guards know about a transaction that the application has begun. */
+/** Describes a transaction that the application has begun itself, for the checks that decide whether a statement may be sent in it. */
 export interface ApplicationTransaction {
   /** When the database transaction began, by `performance.now()`. Set if that is before its {@link transaction} object was created. */
   readonly begunAt?: number;
-  /** The library's object for the transaction. Undefined while the transaction can't keep a lock. */
+  /**
+   * The library's `Transaction` object, which can keep a lock held until the commit. Undefined while this transaction has no such object.
+   */
   readonly transaction?: Transaction | undefined;
-  /** Whether a library such as nestjs-cls has begun this transaction on the database client, so that both report the same transaction. */
+  /**
+   * Whether the transaction was begun through a wrapper of the database client, such as nestjs-cls. The library then sees this one
+   * transaction twice, through the wrapper and through the client, and must not take it for two.
+   */
   readonly isClaimed?: boolean;
-  /** A sentence for error messages, which tells the user how to get a locked method into this transaction with this database client. */
+  /**
+   * Advice for an error message: how the user can make a locked method run inside this transaction. The text depends on the database
+   * client.
+   */
   readonly cure: string;
   /** If set, the COMMIT rejects with this error. This works even without a {@link transaction} object. */
   deferredError?: Error | undefined;
@@ -67,8 +78,8 @@ export function writeOf({
 }
 
 /**
- * Queries the database for its writing functions. Resolves to a function that tells whether a result of {@link writeOf} is a write. If the
- * database doesn't list its functions, every function counts as writing.
+ * Queries the database for the stored functions that may write. Resolves to a test that takes what {@link writeOf} has returned for a
+ * statement, and tells whether the statement writes. If the database doesn't list its functions, every function counts as writing.
  */
 export async function loadWriteTest({
   family,

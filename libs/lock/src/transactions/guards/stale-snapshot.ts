@@ -1,12 +1,14 @@
 /**
- * Keeps a locked call from reading rows that are older than its lock.
+ * Keeps a locked call from reading outdated rows. A REPEATABLE READ transaction reads from a snapshot. If the snapshot is older than the
+ * lock, it lacks the writes of the lock's previous holder.
  *
- * Where it can, the library adds a locking clause to such a read, which then gets the newest rows. That is impossible for all reads on
- * PostgreSQL, for those of Prisma, and for those of a stored routine or of a view with a subquery or `UNION`. These reads reject, unless
- * the key's fence shows that nobody has held the lock since the snapshot.
+ * Where it can, the library adds `LOCK IN SHARE MODE` to a read, which then gets the newest rows. That is impossible on PostgreSQL, with
+ * Prisma, and through a stored routine or a view with a subquery or `UNION`. Such reads reject, unless the lock table shows that nobody has
+ * held the lock since the snapshot.
  *
- * A trigger or function can take the snapshot, too. So once a TypeORM transaction has a lock or fence in the database, each further key
- * counts earlier writes and function calls as reads. A plain `redisLock()` puts neither there, so such a read under its key isn't counted.
+ * A trigger or function can take the snapshot, too. So with TypeORM, earlier writes and function calls count as reads when a further key is
+ * locked. This applies only once the transaction has a lock or a lock's token in the database, which a plain `redisLock()` doesn't put
+ * there.
  */
 import type { Effects } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -26,9 +28,12 @@ type Rows = StatementResult['rows'];
 /** The lock table, on the connection of a transaction. */
 export interface FenceTable {
   readonly table: LockTable;
-  /** Sends a query without adding a locking clause, so the query reads from the snapshot. */
+  /**
+   * Sends a query as it is, without adding `LOCK IN SHARE MODE`. A plain read then gets the rows of the transaction's REPEATABLE READ
+   * snapshot.
+   */
   read(sql: string): Promise<Rows>;
-  /** Writes the fences, and resolves to the row that `SqlDatabase.fence` returns for each. */
+  /** Writes the tokens of locks into the lock table. Resolves to one result row per lock, as `SqlDatabase.fence` describes it. */
   write(fences: readonly Fence[]): Promise<Rows>;
 }
 
@@ -65,7 +70,10 @@ export class Snapshot {
     return this.transaction.link.family === 'postgres';
   }
 
-  /** The running calls that took their locks after the transaction began, the innermost first. */
+  /**
+   * The locked calls around the running code that took their locks after the transaction began, the innermost first. Only their locks can
+   * be newer than the transaction's snapshot.
+   */
   get laterHolders(): readonly HoldingCall[] {
     return [...callsAround(), ...this.transaction.acquiredCalls].filter(
       (call) => call.isHolding && !this.outerCalls.includes(call),
@@ -80,12 +88,13 @@ export class Snapshot {
   }
 
   /**
-   * Finds out whether another holder has written the key's fence since the snapshot. If none has, reads under that key needn't reject. Call
-   * this before the fence is written.
+   * Checks in the lock table whether another call has held this lock since the transaction took its snapshot. If none has, the snapshot
+   * lacks no write of that lock, and the locked call's reads needn't reject. Call this before the call writes its own token into the table.
    */
   async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
     if (this.lateKeys?.has(fence.name) !== true) return;
-    // PostgreSQL needs no comparison: if the fence's row is newer than the snapshot, the server rejects the write of the fence.
+    // On PostgreSQL, the lock's row in the lock table needn't be compared with the snapshot. If another holder has changed the row since
+    // the snapshot, the server itself rejects this call's write to the row.
     const mayRefuse = !this.showsSql || this.unlockableViews.length > 0;
     if (this.isPostgres || (mayRefuse && (await this.hasNewestFence(fence, fences))))
       this.lateKeys.delete(fence.name);
@@ -95,23 +104,25 @@ export class Snapshot {
     const select = `SELECT token, taken_at FROM ${fences.table.path} WHERE id = '${fence.id}'`;
     const [old] = await fences.read(select);
     if (old === undefined) {
-      // The snapshot has no row for the key. In a long transaction, another holder may have written one since, which the purge has deleted.
+      // The transaction's snapshot shows no row for this key in the lock table. That proves nothing in a long transaction: another holder
+      // may have written a row since, and the table's cleanup may have deleted it again.
       const mayBePurged = performance.now() - this.transaction.begunAt >= MIN_PURGE_AGE_MS;
-      // The newest row is read by writing a fence with the token 0. A locking read of a missing row would lock its gap, and then the
-      // inserts of two new keys would deadlock.
+      // Checks that the key still has no row in the lock table, by writing the token 0 and reading the response. `SELECT … FOR UPDATE` is
+      // no option: for a missing row it locks a gap in the index, and then the inserts of two new keys would deadlock.
       return !mayBePurged && Number((await fences.write([{ ...fence, token: 0 }]))[0]?.['seen']) === 0;
     }
-    // The row has this token or a newer one, so an earlier call in this same transaction has written it. That write hides the snapshot's
-    // version of the row, so nothing can be compared, and the snapshot counts as outdated.
+    // The key's row in the lock table already has this call's token or a newer one, so this same transaction has written the row. The
+    // snapshot's version of the row is then no longer visible, and can't be compared. Assume that the snapshot is outdated.
     if (Number(old['token']) >= fence.token) return false;
     const [newest] = await fences.read(`${select} FOR UPDATE SKIP LOCKED`);
-    // The time is compared too, because one holder may write the same token in several transactions.
+    // The lock's row is unchanged if the snapshot's version equals the newest one. The token alone doesn't show that, because one holder of
+    // the lock may write the same token in several transactions.
     return ['token', 'taken_at'].every((column) => Number(newest?.[column]) === Number(old[column]));
   }
 
   /**
-   * Called when the transaction's code writes on another connection. If that code is a locked call, the snapshot may lack the call's own
-   * write, so the snapshot counts as old.
+   * Called when code inside the transaction writes through another connection. The transaction's REPEATABLE READ snapshot may lack that
+   * write. If the code belongs to a locked call, the snapshot is marked as outdated, so that the call doesn't read the old rows.
    */
   noteWriteOutside(): void {
     this.isOld ||= this.laterHolders.length > 0;
@@ -136,7 +147,10 @@ export class Snapshot {
     return current;
   }
 
-  /** Like {@link admit}, for an operation that shows no SQL, such as Prisma's. The operation can't be rewritten, so it can only reject. */
+  /**
+   * Checks an operation whose SQL the library can't see, such as a query of Prisma. Throws if the operation could read rows from before the
+   * lock. Unlike {@link admit}, this can't rewrite the read to get the newest rows.
+   */
   admitEffects(effects: Effects): void {
     if (effects.reads.length === 0) return;
     this.isTaken = true;
@@ -152,8 +166,9 @@ export class Snapshot {
     for (const { label, holds, options } of holders) {
       const key = holds.find(({ granted }) => this.lateKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
-      // The error advises "take the lock first" only if the call has no transaction of its own. Otherwise the user's REPEATABLE READ
-      // transaction would end up inside the call's READ COMMITTED one, and the library rejects that too.
+      // The error below can advise taking the lock before the transaction begins. Leave that advice out if the locked call has a
+      // transaction of its own. The user's REPEATABLE READ transaction would then be nested in the call's READ COMMITTED one, which the
+      // library rejects too.
       const hasOwn = Boolean(options.transaction) || holds.some(({ granted }) => granted.lease.transaction);
       const cure = hasOwn ? '' : ', or take the lock before it begins';
       throw this.transaction.level.refuse(
@@ -169,11 +184,11 @@ export class Snapshot {
 }
 
 /**
- * Rewrites the library's own statements, such as the write of a fencing token, so that the server doesn't reject them for a row that has
- * changed since the transaction's snapshot. The application's statements keep that check of the server.
+ * A database may reject a write to a row that has changed since the transaction's snapshot. This switches that check off for the library's
+ * own statements, such as those on the lock table. The application's statements keep the check.
  *
- * Nothing is rewritten unless the library has seen the snapshot being taken. Otherwise the method's reads get no locking clause, and the
- * server's check is the only protection against old rows.
+ * Nothing changes unless the library has seen the read that took the snapshot. Without that, the library doesn't protect the method from
+ * old rows, so the database's check must stay.
  */
 export function pastSnapshot<T extends Statements>(
   statements: T,
@@ -191,6 +206,8 @@ export function pastSnapshot<T extends Statements>(
 const MAY_READ_ROWS = /\bFROM\b|\b(?!(?:set_config|current_setting|nextval|now|pg_\w+)\b)\w+"?\s*\(/i;
 
 /**
+ * Whether the SQL reads the given view, or calls the given stored routine.
+ *
  * @param name - a view, or a routine followed by `()`. A routine counts only if it is called, because a column or table may have the same
  *   name.
  */
@@ -208,9 +225,11 @@ const ASK_ROUTINES = `SELECT routine_name AS name FROM information_schema.routin
   WHERE routine_schema = DATABASE() AND routine_name NOT LIKE 'distributed_lock%'`;
 
 /**
- * Lists what returns rows of the snapshot even to a locking read: all stored routines, views with a subquery or union, views that are
- * copied into a temporary table, and views over any of these. A view counts, too, if the database user may not see its query. The database
- * is queried once per data source.
+ * Lists the views and stored routines through which even `LOCK IN SHARE MODE` doesn't get the newest rows. A locked call must not use them
+ * if its transaction's snapshot is older than the lock. The database is queried once per data source.
+ *
+ * The list has all routines, views with a subquery or union, views that are copied into a temporary table, and views over any of these. It
+ * also has the views whose definition the database user may not see.
  */
 async function unlockableViewsOf(transaction: Transaction): Promise<readonly string[]> {
   const { source } = transaction.link;
@@ -221,7 +240,8 @@ async function unlockableViewsOf(transaction: Transaction): Promise<readonly str
   const closed = new Set((await ask(ASK_ROUTINES)).map((row) => `${String(row['name'])}()`));
   for (const row of await ask(ASK_VIEWS)) {
     const [name, query] = [String(row['name']), String(row['query'])];
-    // MySQL does lock the rows behind a view with a sum or a group, unless the view is declared with `ALGORITHM=TEMPTABLE`.
+    // Whether the server copies the view into a temporary table, so that `LOCK IN SHARE MODE` can't get the newest rows through it. For a
+    // view with a sum or a group, MariaDB always counts as doing so. MySQL counts only if the view has `ALGORITHM=TEMPTABLE`.
     const isCopied = async (): Promise<boolean> =>
       Number(row['mariadb']) === 1 ||
       JSON.stringify(await ask(`SHOW CREATE VIEW ${quote(name)}`)).includes('ALGORITHM=TEMPTABLE');

@@ -1,9 +1,11 @@
 /**
- * This folder decides whether a statement may be sent. **A client says how it sends a statement, and decides nothing**: the client
- * describes each statement as a `SentStatement`, and sends it through this file. ARCHITECTURE.md has a table of what each guard rejects.
+ * The entry point of the **guards**: the checks that decide whether an SQL statement may be sent. For example, one guard rejects a write
+ * after the lock was lost. ARCHITECTURE.md lists what each guard rejects.
  *
- * Each statement is checked once. If its transaction has a gate, the gate passes it here. Otherwise the patch of the client's lowest
- * sending method does.
+ * **The adapter of a database client decides nothing**. It describes each statement as a `SentStatement`, and sends it through this file.
+ *
+ * Each statement is checked once: when it enters its transaction's queue, or if there is no queue, in the client's patched low-level query
+ * method.
  */
 import { currentFrame } from '../../core/call-tree/frames.js';
 import { isSlot } from '../state/connection-queue.js';
@@ -15,8 +17,9 @@ import { refusalOfStrayWrite } from './stray-writes.js';
 export type { Ask, ApplicationTransaction, SentStatement } from './sent-statement.js';
 
 /**
- * Runs the guards on a statement, and sends it if they allow it. Call this from the database client's lowest sending method. A statement
- * that has come through a transaction's queue was checked already by {@link sendToGate}, and is just sent.
+ * Checks whether a statement may be sent, and sends it if so. For example, a write may reject because its lock was lost. Call this from the
+ * database client's low-level query method. A statement that has come through a transaction's queue was checked already by
+ * {@link sendToGate}, and is just sent.
  */
 export function sendGuarded<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const node = currentFrame()?.node;

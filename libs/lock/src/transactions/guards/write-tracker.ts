@@ -1,6 +1,8 @@
 /**
- * Records what a call, or a transaction that the application has begun, may have stored. `lost-lock.ts` needs that to recognize a call's
- * first write. Each write is kept as a result of `writeOf`, and counts unless it is undone for certain.
+ * Records the writes that a locked call, or a transaction of the application, may have stored. After a lock is lost, `lost-lock.ts` rejects
+ * a write only if it would be the call's first, so it must know of earlier ones.
+ *
+ * A write counts unless it was undone for certain. It is recorded as the string that `writeOf` returns for its statement.
  */
 import { processGlobal } from '../../utils/process-global.js';
 import { statementsOf } from '../../sql/sql-text-analysis.js';
@@ -22,8 +24,8 @@ export class WriteTracker {
   }
 
   /**
-   * Whether a statement that writes for sure, such as an UPDATE, is already stored, or is recorded for the given transaction. Further
-   * writes then need no record, because only a call's first write matters.
+   * Whether an unmistakable write, such as an UPDATE, has been stored already, or has been sent in the given transaction. Further writes
+   * then needn't be tracked, because a lost lock rejects only a call's first write.
    */
   hasCertainWrite(joined: Transaction | undefined): boolean {
     return (
@@ -42,7 +44,10 @@ export class WriteTracker {
     joined.getOrInsertComputed(transaction, () => new Set<string>()).add(write);
   }
 
-  /** Sends a write, and records it in each of the trackers, unless the server rejects the whole write. */
+  /**
+   * Sends a write, and records it for each of the `owners`, which track the writes of a locked call or transaction. The write is not
+   * recorded if the server rejects all of it.
+   */
   static async sendFor<T>(
     owners: readonly WriteTracker[],
     write: string,

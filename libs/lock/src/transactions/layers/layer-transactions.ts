@@ -84,7 +84,9 @@ function checkLayer<Tx extends object>(layer: DataLayer<Tx>): DataLayer {
   );
 }
 
-/** The transactions of one application, on one data layer per data source. */
+/**
+ * Runs the transactions of locked calls for an ORM other than TypeORM. It passes each call to the ORM adapter of the call's data source.
+ */
 export class LayerTransactions extends LockTransactions {
   private readonly layers = new Map<string | undefined, FencedLayer>();
 

@@ -15,11 +15,14 @@ import { Transaction } from '../state/transaction.js';
 import { ormsWithLayer } from './layer-observer.js';
 import type { ObservedTransaction } from './observed-transaction.js';
 
-/** How to find an ORM's transaction other than by a callback around the running code. */
+/**
+ * Asks an ORM which transaction the running code is in. This finds the transactions that the library hasn't seen begin with a callback, as
+ * in `db.transaction(callback)`.
+ */
 export interface OrmContext {
   /**
-   * The outermost transaction that the ORM shows the running code, or a transaction among the arguments of a locked method. `unseen` means
-   * that there is a transaction, but the library would not learn of its end.
+   * Returns the outermost transaction that the running code is in according to the ORM, or a transaction among the locked method's `args`.
+   * Returns `unseen` if there is a transaction, but the library would not learn of its end.
    */
   current(args: readonly unknown[]): ObservedTransaction | 'unseen' | undefined;
   leave?<T>(work: () => T): T;
@@ -51,7 +54,9 @@ export class ObservedOrm implements AmbientContext {
   }
 
   /**
-   * @param identity - the object by which the ORM's data layer is found, if the ORM has one or gets one later
+   * Starts observing the transactions of an ORM instance, unless that is done already, or the ORM has a full adapter (a data layer).
+   *
+   * @param identity - the object that identifies the ORM instance, also if it gets a data layer later
    * @param listen - adds the hooks to the ORM. It is called once per ORM.
    */
   static watch(identity: object, listen: (watcher: ObservedOrm) => OrmContext): void {
@@ -59,7 +64,10 @@ export class ObservedOrm implements AmbientContext {
     watched.set(identity, addContext(new ObservedOrm(identity, listen)));
   }
 
-  /** Whether the ORM has got a data layer meanwhile. If so, that layer sees the transactions, and this class steps aside. */
+  /**
+   * Whether the ORM has meanwhile got a data layer, the full adapter that `transaction: true` needs. That adapter tracks the ORM's
+   * transactions, so this class then does nothing.
+   */
   get hasLayer(): boolean {
     return ormsWithLayer.has(this.identity);
   }
@@ -76,9 +84,10 @@ export class ObservedOrm implements AmbientContext {
   }
 
   /**
-   * Returns a function that runs a locked call inside all transactions around the running code, because any of them may get the call's
-   * writes, or end last. The handler of an event is different: it leaves its sender's transactions, and is in a transaction only if the
-   * event contains that transaction.
+   * Returns a function that ties a locked call to all open transactions of this ORM around the running code. The lock then lasts until they
+   * end. All of them count, because any of them may get the call's writes, or end last.
+   *
+   * An event handler is not tied to the transactions of the code that has emitted the event, unless the event contains such a transaction.
    */
   place(args: readonly unknown[], call?: PlacedCall): Placement | undefined {
     if (this.hasLayer) return undefined;
@@ -116,16 +125,21 @@ export class ObservedOrm implements AmbientContext {
   }
 }
 
-/** Maps each `tx` that was begun without a callback, as by `await knex.transaction()`, to the object that tracks its transaction. */
+/**
+ * The transactions that were begun without a callback, as by `await knex.transaction()`. Maps each `tx` to the library's object that tracks
+ * the transaction.
+ */
 export const manualTransactionsByHandle = processGlobal(
   'begun-by-hand',
   () => new WeakMap<object, ObservedTransaction>(),
 );
 
 /**
- * A library such as nestjs-cls begins its transactions on an observed client, so both would report the same transaction. Call this just
- * before that library begins one. Then call the returned function inside the client's callback, or with the `tx` of a manual transaction.
- * The client's observer then leaves the transaction to that library.
+ * Keeps one transaction from being tracked twice. A wrapper such as nestjs-cls begins its transactions on a database client, and the
+ * library observes both the wrapper and the client.
+ *
+ * Call this just before the wrapper begins a transaction. Then call the returned function inside the client's transaction callback, or with
+ * the `tx` if there is no callback. From then on, only the wrapper's integration tracks that transaction.
  */
 export function claimNextTransaction(): (tx: unknown) => ObservedTransaction | undefined {
   const before = callbacks.getStore();

@@ -25,18 +25,21 @@ import { endOf, textOf } from '../query-gate.js';
 import { RawLevels } from '../state/raw-savepoints.js';
 import type { Transaction } from '../state/transaction.js';
 
-/** What a client without a data layer tells the library about one of its transactions. */
+/** Describes a transaction that the application has just begun, on a database client whose queries the library only observes. */
 export interface ObservedTransactionInfo {
   readonly family: SqlFamily | undefined;
   /** The isolation level, if the transaction's options name one. */
   readonly isolation?: unknown;
   readonly ask: Ask;
-  /** Whether each read of the transaction comes to `send` or `noteRead`. If not, the library assumes that the transaction has read. */
+  /**
+   * Whether the library sees every read of this transaction. If not, it must assume that the transaction has already read, and so has taken
+   * its REPEATABLE READ snapshot.
+   */
   readonly showsReads?: boolean;
 }
 
 export interface ObservedStatement extends SentStatement {
-  /** The transaction that the statement's connection is in, or was last in. */
+  /** The application's latest transaction on the statement's connection. That transaction may have ended already. */
   readonly own?: ObservedTransaction | undefined;
 }
 
@@ -59,7 +62,10 @@ export class ObservedTransaction implements ApplicationTransaction {
   readonly cure =
     'Take the lock first, and begin the transaction inside the method. Or call the method inside the callback of that transaction, ' +
     'and give a listener that transaction in its event. During a flush of MikroORM, use em.fork().';
-  /** The library's object that keeps locks until this transaction ends. Created once a locked call or `afterCommit()` begins inside it. */
+  /**
+   * The object that keeps locks held until this transaction ends. It is created only when a locked call or `afterCommit()` runs inside the
+   * transaction.
+   */
   transaction: Transaction | undefined;
   readonly family: SqlFamily | undefined;
   isolation: unknown;
@@ -135,10 +141,10 @@ export class ObservedTransaction implements ApplicationTransaction {
   }
 
   /**
-   * Rejects if the transaction must be rolled back, for example because a lock is lost, and the next holder may have read already.
+   * Call this before the COMMIT. Rejects if the transaction must be rolled back instead, for example because a lock is lost.
    *
-   * After a failed query, PostgreSQL may turn the COMMIT into a rollback, and most clients still resolve. `afterCommit()` must know that,
-   * so this tests the transaction with a query.
+   * After a failed query, PostgreSQL may turn the COMMIT into a rollback, and most clients still report success. The work of
+   * `afterCommit()` must not run then, so this first sends a test query.
    */
   async beforeCommit(ask = this.begun.ask): Promise<void> {
     const { family } = this;
@@ -167,7 +173,10 @@ export class ObservedTransaction implements ApplicationTransaction {
     this.rawLevels.note(sql, this.family ?? 'postgres');
   }
 
-  /** Runs a nested transaction whose savepoint statements don't come to {@link send}, and records those statements as if they had. */
+  /**
+   * Runs a nested transaction of a client that hides its SAVEPOINT, RELEASE and ROLLBACK TO from the library. Records made-up statements in
+   * their place, so that the library still knows which savepoints were rolled back.
+   */
   nest(run: () => unknown): unknown {
     const name = `nested_${(this.nested += 1)}`;
     const result = run();
@@ -188,7 +197,8 @@ export class ObservedTransaction implements ApplicationTransaction {
     // rows in it anyway.
     if (!(await this.hasSnapshot().catch(() => false))) return;
     if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
-    // If the transaction's code doesn't await this call, the transaction ends soon, and the call can safely run after it.
+    // The transaction's snapshot may be older than the lock, so the call could read outdated rows. That is harmless if the transaction ends
+    // soon, as when its code doesn't await this call. The call then runs after the transaction.
     else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshotError(label, key);
   }
 
@@ -199,7 +209,8 @@ export class ObservedTransaction implements ApplicationTransaction {
   private async hasSnapshot(): Promise<boolean> {
     const { family, begun } = this;
     if (!this.mayHaveRead) return false;
-    // If the transaction names no level, only MySQL and MariaDB are queried, because only they have REPEATABLE READ by default.
+    // If the transaction has no explicit isolation level, query the database's default. Only MySQL and MariaDB are queried, because only
+    // they use REPEATABLE READ out of the box.
     const mustAsk = !this.isolation && family === 'mysql';
     if (mustAsk) this.defaultIsolation ??= runAsInternal(() => begun.ask(ASK_ISOLATION.mysql)).then(rowsOf);
     return keepsSnapshot(mustAsk ? await this.defaultIsolation : this.isolation, 'mysql');

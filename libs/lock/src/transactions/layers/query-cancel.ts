@@ -1,13 +1,12 @@
 /**
- * Cancels the running query of a transaction that has failed. The rollback would wait for that query, and the next holder would wait for
- * the transaction's fence.
+ * Cancels the running query of a transaction that has failed. Otherwise the rollback would wait for that query, and the lock's next holder
+ * would wait for the rollback.
  *
- * The cancelling statement needs a connection of the application's pool, and can't be taken back while it waits for one. By then the query
- * may have ended, and the statement would hit another request that has the same session. So there are two steps:
+ * The cancelling statement needs a second connection, and may have to wait for the pool. Meanwhile the query may end, and its connection
+ * may go to another request, whose query would be cancelled instead. Two steps prevent that:
  *
- * 1. A harmless query for the database's clock waits for the pool. If the running query ends meanwhile, nothing needs to be cancelled.
- * 2. The cancelling statement is sent with a deadline by that clock. The transaction keeps its connection until the response or the
- *    deadline.
+ * 1. A harmless query for the database's clock does the waiting for the pool. If the running query ends meanwhile, nothing is cancelled.
+ * 2. The cancelling statement gets a deadline by that clock. The transaction keeps its connection until the response or the deadline.
  */
 import { setTimeout as pause } from 'node:timers/promises';
 import { withTimeout } from '../../utils/with-timeout.js';
@@ -23,9 +22,10 @@ import { LAST_QUERY_LIMIT_MS, type Transaction } from '../state/transaction.js';
 const DEADLINES_MS = [1_000, 4_000, 16_000];
 
 /**
- * Resolves when the running query has ended, and no cancelling statement can hit the connection's next user any more.
+ * Cancels the running query of a failed transaction. Resolves when the connection can safely return to the pool: the query has ended, and
+ * the cancelling statement can no longer hit another query.
  *
- * @param fenceRow - the response to the transaction's fence, which names the transaction's session
+ * @param fenceRow - the response to the transaction's write to the lock table, which names the database session to cancel
  */
 export async function cancelRunningQuery(
   transaction: Transaction,
@@ -47,7 +47,8 @@ export async function cancelRunningQuery(
     }
   };
   cancel().catch(() => undefined);
-  // If the server has ended the session, the pause also lets the driver see the closed socket before the ROLLBACK.
+  // Waits for the query to end, and for a short pause at least. If cancelling has ended the whole database session, the driver needs that
+  // pause to notice the closed socket before the ROLLBACK is sent.
   await Promise.all([transaction.drain(), pause(LAST_QUERY_LIMIT_MS)]);
   await underWay;
 }

@@ -13,8 +13,10 @@ const SAVEPOINT = 'SAVEPOINT lock_modes';
 const withModes = new WeakSet<Level>();
 
 /**
- * Call this before each statement on PostgreSQL, once the statement has the connection. If a nested transaction sets a mode, as with `SET
- * TRANSACTION READ ONLY`, this first begins an extra savepoint. `endModes` releases that savepoint, which is the only way to end the mode.
+ * Keeps a nested transaction's `SET TRANSACTION READ ONLY`, or another such mode, from outlasting the nested transaction. On PostgreSQL, a
+ * mode ends only when its savepoint is released. So this begins an extra savepoint before such a statement, and `endModes` releases it.
+ *
+ * Call this before each statement on PostgreSQL, once the statement has the connection.
  */
 export function confineModes(sql: string, newest: Level, send: Send): Promise<unknown> | undefined {
   if (!newest.ownsSettings || withModes.has(newest) || !localSettingsOf(sql, []).includes(MODES))

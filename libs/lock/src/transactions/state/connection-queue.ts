@@ -19,15 +19,21 @@ import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait } from '../../core
 /** A request to use the connection of a transaction. */
 export interface ConnectionRequest {
   /**
-   * What the connection is needed for. `lock` takes a lock or writes a fence. `undo` (a rollback) and `first` (such as a renewal) go ahead
-   * of all other requests, whichever level has the connection. `first` doesn't count as work of the application.
+   * What the connection is needed for. Three of the values need explaining:
+   * - `lock` takes a lock in the database, or writes a lock's token into the lock table.
+   * - `undo` is a rollback. It goes ahead of the waiting requests, even while a savepoint of other code is open.
+   * - `first` is an urgent statement of the library, such as a lock's renewal. It goes ahead too, and doesn't count as work of the
+   *   application.
    */
   readonly purpose: 'read' | 'write' | 'lock' | 'begin' | 'manual begin' | 'release' | 'undo' | 'first';
   readonly level: Level;
   readonly frame: Frame | undefined;
   /** Set only for a read or write. */
   readonly statement?: Statement;
-  /** Whether no lock is involved in this query. If so, the query should behave as it does without the library. */
+  /**
+   * Whether the query runs outside any locked call, in a transaction that has no lock. Such a query should behave as it does without the
+   * library.
+   */
   readonly isWithoutLock?: boolean;
   /**
    * Whether the query may be sent while other queries with this flag run in the same transaction or savepoint, because the database client
@@ -70,13 +76,15 @@ interface QueuedRequest extends Wait {
 }
 
 /**
- * Decides which request uses the connection of a transaction. Requests run one at a time, and only those of the newest savepoint run,
- * because the savepoint's rollback undoes all that was sent since its begin. A request runs beside another only if it has `sharesSlot`,
- * comes from inside a {@link Slot}, or is admitted by {@link flush}.
+ * Decides which request, such as a query, may use the one connection of a transaction. Requests run one at a time. While a savepoint is
+ * open, the requests of other code wait, because the savepoint's rollback would undo them too.
  *
- * But the savepoint's code may be waiting for a request of other code, such as the batched query of a DataLoader. That would be a deadlock.
- * So when the savepoint stays idle, the other request runs inside it, as **interleaved work**. The more a rollback of the savepoint would
- * harm that request, the longer the request waits first.
+ * But the savepoint's code may itself await such a request, for example the batched query of a DataLoader. To avoid that deadlock, the
+ * request runs inside the savepoint once the savepoint has been idle for a while. This is called **interleaved work**. The more a rollback
+ * would harm the request, the longer the request waits first.
+ *
+ * Three kinds of request may run in parallel with another: those with `sharesSlot`, those that a running request causes ({@link Slot}), and
+ * those that {@link flush} admits.
  */
 export class ConnectionQueue {
   readonly root = new Level();
@@ -87,16 +95,17 @@ export class ConnectionQueue {
   /** The requests that have the connection. Not a `Set`, which would cost each query a microsecond. */
   readonly running: Slot[] = [];
   /**
-   * The waiting requests, grouped by the transaction or savepoint that each must run in. The group `first` goes ahead of all others. The
-   * map is created when the first request has to wait.
+   * The requests that wait for the connection, grouped by the transaction or savepoint that they belong to. Rollbacks and lock renewals are
+   * in the group `first`, which goes ahead of all others. Undefined until a request has to wait.
    */
   private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
-   * The reads that may have seen the writes of a savepoint which their own call has begun without a callback. For example, a method calls
-   * `runner.startTransaction()`, updates a table through the runner, and reads that table through a repository.
+   * The reads that may have seen the uncommitted writes of a savepoint without a callback, begun in the same locked call. For example, a
+   * method calls `runner.startTransaction()`, updates a table through the runner, and reads that table through a repository.
    *
-   * The read may be part of the savepoint's work. Or an event listener has begun the savepoint, and the method knows nothing of it. The
-   * library can't tell, so the savepoint's rollback fails the transaction only if a write to that table follows.
+   * If the savepoint is rolled back, the method has read values that no longer exist. That may be intended. But perhaps an event listener
+   * has begun the savepoint, and the method knows nothing of it. The library can't tell, so it fails the transaction only if a write to
+   * that table follows.
    */
   private readsBesideManual: readonly (readonly [reader: Level, savepoint: Level])[] = [];
   /** Whether any request has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
@@ -159,7 +168,10 @@ export class ConnectionQueue {
     return levels;
   }
 
-  /** Waits for the connection. The caller must pass the slot to {@link leave}. Resolves to undefined if {@link dismiss} is called first. */
+  /**
+   * Waits until the request may use the connection. Returns a `Slot`, which the caller must pass to {@link leave} when it is done. Resolves
+   * to undefined if the transaction stops taking requests first ({@link dismiss}).
+   */
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
       ? this.isInsideSlot(request) || this.mayRunBeside(request)
@@ -187,8 +199,8 @@ export class ConnectionQueue {
     if (this.running.at(-1) === slot) this.running.pop();
     else this.running.splice(this.running.indexOf(slot), 1);
     const now = noteProgress(slot.around, -1);
-    // Restarts the newest savepoint's idle time, unless the query came from other code and only ran inside that savepoint. A write of other
-    // code waits until the savepoint has been idle for a while, so a loop of such reads would keep the write waiting for ever.
+    // Restarts the clock that measures how long the newest savepoint has been idle. Writes from outside the savepoint wait until that time
+    // is long enough. Queries from outside don't restart the clock, or a loop of such reads would keep those writes waiting for ever.
     const { purpose } = slot.request;
     if (purpose !== 'first' && (!isQuery(purpose) || this.hasRightOfWay(slot.request))) this.idleSince = now;
     this.admitNext();
@@ -208,8 +220,9 @@ export class ConnectionQueue {
   }
 
   /**
-   * Called just before a transaction or savepoint is rolled back. Its waiting queries get the connection at once, if no lock is involved in
-   * them. Without the library, the client would have sent them before the ROLLBACK. If they ran after it, their writes would be stored.
+   * Called just before a transaction or savepoint is rolled back. Sends its waiting queries at once, if no lock is involved in them.
+   * Without the library's queue, those queries would have been sent before the ROLLBACK, and undone by it. After the ROLLBACK, their writes
+   * would be stored.
    */
   flush(level: Level): void {
     if (this.queued === undefined) return;
@@ -276,7 +289,10 @@ export class ConnectionQueue {
     this.readsBesideManual = isKnown ? open : [...open, [reader, level]];
   }
 
-  /** The savepoints of other code whose writes a read can see. With `all`, the result has every savepoint of other code. */
+  /**
+   * The open savepoints that other code has begun, and whose uncommitted writes this read could see. With `all`, it returns those
+   * savepoints whatever they have written.
+   */
   private savepointsSeenBy(
     { level: reader, statement = '', frame }: ConnectionRequest,
     all: boolean,
@@ -300,8 +316,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Whether a request may use the connection once it is free, without waiting for a savepoint to end. That is so for the requests of the
-   * newest savepoint, and for rollbacks and lock renewals, which go ahead of everything.
+   * Whether a request may use the connection as soon as it is free. Most requests must also wait until the savepoints of other code have
+   * ended. That doesn't apply to the requests of the newest savepoint, or to rollbacks and lock renewals.
    */
   private hasRightOfWay(request: ConnectionRequest): boolean {
     const place = waitGroupOf(request);
@@ -376,8 +392,8 @@ export class ConnectionQueue {
 }
 
 /**
- * Whether a read locks rows, as with `FOR UPDATE`. A query that involves no lock of the library doesn't count, because without the library
- * the client would send it at once.
+ * Whether a read locks rows, as with `FOR UPDATE`, and so must wait for the savepoints of other code. Always false if no distributed lock
+ * is involved, because such a read should be sent at once, as it is without the library.
  */
 function isLockingRead({ statement, isWithoutLock }: ConnectionRequest): boolean {
   return isWithoutLock !== true && typeof statement === 'string' && locksRows(statement);

@@ -1,11 +1,12 @@
 /**
- * For how many milliseconds a savepoint must be idle before a request of other code runs inside it: see `ConnectionQueue`.
- *
- * The query delay applies to a write, to a call of a stored function, and to a read of a table that the savepoint has changed. With Prisma,
- * all tables count as changed after any write. If the savepoint is manual, as with `runner.startTransaction()` or Knex's
- * `await tx.transaction()`, those queries get the manual delay instead.
+ * While a savepoint is open, queries from code outside it wait, because its rollback would undo them too. But the savepoint may be awaiting
+ * such a query. So once the savepoint has been idle for one of these delays, the query runs inside it: see `ConnectionQueue`.
  *
  * The delays range from 5 ms for a read of an unchanged table, to 10 seconds for another nested transaction.
+ *
+ * `QUERY_INTERLEAVE_DELAY_MS` applies to a write, a call of a stored function, and a read of a table that the savepoint has changed. With
+ * Prisma, all tables count as changed after any write. `MANUAL_INTERLEAVE_DELAY_MS` applies instead if the savepoint has no callback, as
+ * with `runner.startTransaction()` or Knex's `await tx.transaction()`.
  */
 
 /**

@@ -1,6 +1,7 @@
 /**
- * Marks **internal statements**: those of the library, and those with which a client begins and ends a savepoint. They pass the same
- * patched methods as the application's queries. But they already have the connection, so the gate must not queue them again.
+ * Marks **internal statements** in the async context: the library's own statements, and those with which a database client begins and ends
+ * a savepoint. They pass the same patched methods as the application's queries, which wait in a queue for the transaction's connection.
+ * Internal statements already have the connection, so they must skip that queue.
  */
 import { currentFrame, runAt, type Frame } from '../../core/call-tree/frames.js';
 import type { Level } from './transaction-level.js';
@@ -29,7 +30,10 @@ export function internalFrame(): InternalFrame | undefined {
   return frame !== undefined && 'isOwn' in frame ? (frame as InternalFrame) : undefined;
 }
 
-/** Whether the running code is part of a statement that has the connection. The end of the transaction waits for such code. */
+/**
+ * Whether the running code was called from inside a statement that is using the transaction's connection, as a query hook is. The
+ * transaction can't end before that code does.
+ */
 export function hasConnection(): boolean {
   const node = currentFrame()?.node;
   return internalFrame() !== undefined || (node?.kind === 'step' && !node.isOver);

@@ -9,22 +9,25 @@ import type { Level } from './transaction-level.js';
 export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * How often the commit's timeout may restart, for each of the un-awaited nested calls that are running at once. The timeout restarts
- * whenever such a call ends, because a listener may make several locked calls in a row, or emit further events. The limit keeps an endless
- * loop of calls from holding the lock for ever.
+ * A commit waits for nested locked calls that nobody awaits, such as event listeners. Its timeout restarts whenever such a call ends,
+ * because a listener may make several calls in a row, or emit further events.
+ *
+ * This many restarts are allowed for each of the calls that run at once. Without a limit, an endless loop of calls would hold the lock for
+ * ever.
  */
 const MAX_RESTARTS_PER_CALL = 10;
 
 /**
- * For this long after the commit has begun to wait, the library counts how many un-awaited nested calls run at once. That number limits how
- * often the commit's timeout restarts. A count at the very start would miss a listener that reads a row before it makes its locked call.
+ * A commit waits for nested locked calls that nobody awaits, such as event listeners. The more of them run at once, the more often its
+ * timeout may restart. They are counted during this first part of the wait. Counting only at the very start would miss a listener that
+ * reads a row before it makes its locked call.
  */
 const MAX_COUNTING_MS = 10_000;
 
 export class PendingWork {
   /**
-   * The unfinished nested calls, and operations of several queries such as `save()`. `level` is the transaction or savepoint that an
-   * operation runs in. A call has none.
+   * The work that the commit waits for: nested locked calls, and operations of several queries such as `save()`. Only an operation has a
+   * `level`, which is the transaction or savepoint that it runs in.
    */
   private readonly items = new Map<PendingItem, { hasWritten: boolean; readonly level?: Level }>();
   private calls = 0;
@@ -78,11 +81,11 @@ export class PendingWork {
   }
 
   /**
-   * The time from which the commit's timeout counts, by `performance.now()`. At first that is the first call of this method, and later the
-   * end of the last pending call.
+   * A commit waits for nested locked calls that nobody awaits. This returns the time from which the timeout of that wait counts, by
+   * `performance.now()`. That is the start of the wait, or the last time that one of the calls has ended.
    *
-   * An import may emit an event for each row. The listeners all start when the import's method ends, and take turns at its key, so together
-   * they may need minutes.
+   * A fixed timeout would be too short. An import may emit an event for each row, and the listeners of those events may need the same lock.
+   * They then run one after another, which can take minutes.
    */
   lastProgress(): number {
     const now = performance.now();

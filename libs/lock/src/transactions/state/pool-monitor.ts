@@ -29,22 +29,25 @@ export interface PoolProbe {
   size(): number;
   /** Whether the driver shows the queue of requests that wait for a connection. */
   hasQueue(): boolean;
-  /** The request that gets the next free connection. The pool **stands still** as long as this stays the same request. */
+  /**
+   * The first request in the pool's queue for a connection. If it stays the same request over time, the pool is stuck (it **stands
+   * still**).
+   */
   nextRequest(): object | undefined;
   /** Whether a connection of the pool is running a query. If so, the pool may move again by itself when the query ends. */
   runsQuery(): boolean;
 }
 
 /**
- * Detects and explains the two ways in which locks use up a pool:
+ * Detects and explains the two ways in which locks use up a connection pool:
  *
- * - Open transactions wait for a lock, and each keeps its connection. When they have all connections, the holder gets none for its queries,
- *   and no waiter ever gets the lock.
- * - Transactional calls have all connections, and each call awaits work that needs a second connection.
+ * - Open transactions wait for a lock, and each keeps its connection. Once they have all connections, the lock's holder gets none for its
+ *   queries, and never releases the lock.
+ * - Calls with `transaction: true` have all connections, and each call awaits work that needs a second connection.
  *
- * If the awaited work belongs to an end hook, the call can give up its connection. The hook then loses the tenant that was set in that
- * session, so this is the last resort. A pool doesn't know whether the code that has its other connections is waiting, too. Only a
- * standstill of the pool's queue shows that.
+ * If that work comes from a hook after the commit or rollback, the call can give up its connection. This is the last resort, because the
+ * hook then loses the tenant that was set on that connection. Whether a pool is really stuck can't be seen from its connections, so this
+ * class watches whether the pool's queue moves.
  */
 export class PoolMonitor {
   probe: PoolProbe | undefined;
@@ -80,7 +83,10 @@ export class PoolMonitor {
     return call;
   }
 
-  /** Records that a call has started work outside its transaction. Returns undefined if no running call has begun the transaction. */
+  /**
+   * Records that the locked call with this transaction has started work that needs a second connection, as with `outsideLocks()`. Returns
+   * the call, or undefined if no running call has begun the transaction.
+   */
   noteOutsideWork(transaction: object): ConnectedCall | undefined {
     const call = this.calls.get(transaction);
     if (call === undefined) return undefined;
@@ -116,8 +122,9 @@ export class PoolMonitor {
       const next = pool.nextRequest();
       stillFor = next !== undefined && next === last ? stillFor + CHECK_INTERVAL_MS : 0;
       last = next;
-      // While a query runs, a pool that gives out no connection may only be slow, so no connection is closed yet. But that query may wait
-      // for a row that is locked by code which waits for the pool. So this exception lasts only for `HANG_MS`.
+      // If the pool is stuck, `checkEndHooks` may close connections to make room. Hold that back while a query is running, because the pool
+      // may only be slow. But hold it back only for `HANG_MS`: the query may be waiting for a row that is locked by code which waits for
+      // the pool.
       const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
       if (!isSlow) this.checkEndHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
@@ -165,8 +172,8 @@ export class PoolMonitor {
   }
 
   /**
-   * Whether the calls may be waiting for each other's connections. This is an estimate, because the pool's size may be unknown, and other
-   * code may keep some of the connections.
+   * Whether the locked calls may be in a deadlock, in which each has a connection of the pool and waits for a second one. This is an
+   * estimate, because the pool's size may be unknown, and other code may have some of the connections.
    */
   private get mayHang(): boolean {
     const { calls, isFullOfCalls } = this;

@@ -18,8 +18,10 @@ const MAY_NAME_SAVEPOINT = /\b(?:SAVEPOINT|RELEASE|ROLLBACK)\b/i;
 const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|SAVEPOINT)\b)*\s*(\S*)$/i;
 
 /**
- * The open savepoints that the application has begun by SQL on PostgreSQL, outside all of the library's savepoints, and after the newest
- * lock in the database. A query that fails inside one of them frees no lock, and the transaction can go on after a ROLLBACK TO.
+ * Tracks the savepoints that the application begins with its own SQL on PostgreSQL, as in `query('SAVEPOINT mine')`. If a query fails
+ * inside one, the transaction keeps its locks, and can go on after a ROLLBACK TO.
+ *
+ * A savepoint counts only if it began after the newest lock was taken in the database, and outside all of the library's savepoints.
  */
 export class RawSavepoints {
   /** Whether a query has failed in the newest savepoint of the application's own SQL, so that PostgreSQL expects a ROLLBACK TO. */
@@ -47,7 +49,7 @@ export class RawSavepoints {
   }
 }
 
-/** A savepoint that the application has begun by SQL, at any time, and on any database. */
+/** A savepoint that the application has begun with its own SQL, as in `query('SAVEPOINT mine')`. */
 interface RawLevel {
   readonly name: string;
   readonly outer: RawLevel | undefined;
@@ -94,7 +96,8 @@ function afterRawStatement(
     const [, word, name = ''] = STATEMENT.exec(statement.toUpperCase()) ?? [];
     let named = newest;
     while (named !== undefined && named.name !== name) named = named.outer;
-    // TypeORM leaves a savepoint open after its rollback, and uses the name again. So a savepoint replaces the newest one of the same name.
+    // If the newest savepoint has the same name as the new one, the new one replaces it in this list. TypeORM never releases a savepoint
+    // after its rollback, and uses the name again.
     if (word === 'SAVEPOINT') newest = { name, outer: named === newest ? named?.outer : newest };
     if (named === undefined) continue;
     if (word === 'RELEASE') newest = named.outer;

@@ -17,7 +17,7 @@ export const UNAWAITED_ADVICE =
   'An await is probably missing. Await that work before the method returns, or start it after the commit, with ' +
   'afterCommit(() => …). If it must also run after a rollback, start it in outsideLocks(() => …)';
 
-/** What a {@link SavepointStack} needs of its transaction. */
+/** The members of `Transaction` that {@link SavepointStack} uses to begin and end savepoints, and to report their errors. */
 interface Owner {
   readonly link: Link;
   /** What messages call the transaction. */
@@ -65,7 +65,8 @@ export class SavepointStack {
   }
 
   /**
-   * Releases the newest savepoint, and begins a new one that the same `Level` object tracks. A later rollback then keeps the work so far.
+   * Releases the newest savepoint and at once begins it again, so that a later rollback doesn't undo the work done so far. The same `Level`
+   * object tracks the new savepoint.
    */
   async restart(level: Level): Promise<void> {
     await this.sendRelease(level);

@@ -5,15 +5,18 @@ import { currentFrame, runAt } from '../../core/call-tree/frames.js';
 /** An open savepoint. The caller of `release` and `rollBack` already has the connection. */
 export interface Savepoint {
   /**
-   * Whether the savepoint is a nested transaction of the client. Such a savepoint counts as rolled back if its release fails. It must also
-   * be rolled back by itself, before the savepoint around it is.
+   * Whether the database client has begun the savepoint, as in `tx.transaction(callback)`, and not the library's own SQL. Such a savepoint
+   * counts as rolled back if its release fails. It also needs a rollback of its own before an outer savepoint is rolled back.
    */
   readonly isOfClient: boolean;
   /** Runs the work of the savepoint. */
   enter<T>(work: () => T): T;
   release(result?: unknown): Promise<unknown>;
   rollBack(error: unknown): Promise<unknown>;
-  /** What the caller of the nested transaction gets, after the transaction's work has failed with this error. */
+  /**
+   * Call this after the savepoint's work has thrown `error` and was rolled back. Returns the promise for the application. That promise
+   * usually rejects with `error`, but a database client may give its nested transaction another outcome.
+   */
   resultAfterFailure(error: unknown): Promise<unknown>;
 }
 

@@ -98,16 +98,16 @@ export function isSocketErrorOfPostgresJs(error: unknown): boolean {
 }
 
 /**
- * Whether `pg` has stopped waiting for a statement because of its `query_timeout`. The statement may still run in the server. If the next
- * statement times out while it waits behind that one, `pg` never sends it.
+ * Whether `pg` has stopped waiting for a statement because of its `query_timeout`.
  *
- * If the unsent statement was a ROLLBACK, the connection's next user would commit the failed work. So the data layers close such a
- * connection, except:
+ * The statement may still run in the server. A ROLLBACK that waits behind it can then time out too, and `pg` never sends that ROLLBACK. The
+ * connection returns to the pool with its transaction open, and the next request would commit the failed work. So the library closes such a
+ * connection. It doesn't do so in these cases:
  * - in a transaction without a lock;
  * - with TypeORM, on a query runner that the lock can't see, that is released before its ROLLBACK, or after `query('BEGIN')`;
  * - with nestjs-cls, in a transaction that is begun on the client itself, or with the option `query`;
  * - with Prisma, if the application wraps `PrismaPg` or its adapter;
- * - with Kysely and MikroORM 7, which leave that to the package `kysely`. It does so in 0.28 from 0.28.19 on, and in 0.29 from 0.29.8 on.
+ * - with Kysely and MikroORM 7, where the package `kysely` closes the connection itself (from 0.28.19 and 0.29.8 on).
  *
  * With Knex, a query that waits for the pool can fail when another call's BEGIN or ROLLBACK times out.
  */
@@ -183,7 +183,8 @@ export function unusableConnection(error: unknown): Loss {
 
 /** Whether the error is the one that MySQL and MariaDB give the check `SqlDatabase.beforeCommit` when no transaction is open. */
 export function isOutsideTransaction(error: unknown): boolean {
-  // Some clients add the statement to every error message, and the check's statement contains the text in quotes. That doesn't count.
+  // The error is recognized by the text `ENDED_EARLY` in its message. But the checking SQL contains that text too, in quotes, and some
+  // clients add the SQL to every error message. So remove the quoted occurrences first.
   const texts = wrappedErrorsOf(error).map(({ message }) =>
     String(message).replaceAll(`'${ENDED_EARLY}`, ''),
   );
@@ -223,8 +224,8 @@ export function markAsAfterCommit(error: unknown, hook = 'a hook after the commi
 }
 
 /**
- * MikroORM wraps every error of a query in a class of its own, even an error of the library. If `error` is such a copy of the transaction's
- * failure, this returns the failure itself.
+ * Unwraps an error of the library that the ORM has wrapped, as MikroORM does with every error of a query. Returns `failure`, the error that
+ * has failed the transaction, if `error` is a copy of it. Otherwise returns `error`.
  */
 export function asLockError(error: unknown, failure: Error | undefined): unknown {
   if (failure === undefined || !(error instanceof Error)) return error;

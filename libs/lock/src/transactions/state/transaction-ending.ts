@@ -1,7 +1,8 @@
 /**
- * How a transaction ends, for TypeORM and every data layer. A link only supplies the steps that need its connection.
+ * Commits and rolls back transactions, in the same way for every ORM. The ORM's adapter (the `Link`) only supplies the steps that need the
+ * connection.
  *
- *     the work has returned ──► prepare: settle, seal, drain, check ──► commit ──► stored
+ *     the work has returned ──► prepare: wait for work, then check ───► commit ──► stored
  *                                  │                                      ├──────► rejected: the database's error
  *     the work has thrown ─────────┼──► rollBack ──► not stored           └──────► no response: LockLostError, may be stored
  *     a statement has failed       │
@@ -10,10 +11,11 @@
  * - A **loss** means that the server no longer has the transaction. No COMMIT is sent after a loss. No write is sent either, because MySQL
  *   and MariaDB would store that write by itself.
  * - A failed statement is handled while it still has the connection, so before the next statement is sent. If the error doesn't tell what
- *   is left of the transaction, and the link has `checkOpen`, the database is queried.
+ *   is left of the transaction, and the adapter has `checkOpen`, the database is queried.
  * - A statement that fails because of a loss rejects with that loss, as the next statement would. The statement that has caused the loss
  *   keeps its own error.
- * - An error says "rolled back" only if that is certain. With a lock, the work's own error wins over the error of the ROLLBACK.
+ * - An error says "rolled back" only if that is certain.
+ * - If the work throws in a transaction with a lock, and the ROLLBACK fails too, the caller gets the work's error.
  *
  * Read `prepare`, `commit` and `rollBack` first, then `handleFailedStatement` and `lose`. `runInCallback` is for clients that commit when a
  * callback resolves.
@@ -46,7 +48,10 @@ import type { Link } from './transaction-link.js';
 /** `setImmediate` is saved when this module loads, so that the fake timers of a test don't stop a rollback. */
 const nextImmediate = setImmediate;
 
-/** What an {@link Ending} needs of its `Transaction`. The `Transaction` keeps the state, and tracks the work that has begun. */
+/**
+ * The members of `Transaction` that {@link Ending} uses to commit or roll back. The `Transaction` keeps the state, and tracks the
+ * unfinished work.
+ */
 interface Owner {
   readonly link: Link;
   readonly begunBy: Link['begunBy'];
@@ -98,8 +103,8 @@ export class Ending {
   constructor(private readonly transaction: Owner) {}
 
   /**
-   * Whether it is certain that no write of a transaction or savepoint is stored. That is never certain with a custom strategy or
-   * `LockTransactions`: the library has no data source there, and can't see what became of the real transaction.
+   * Whether the transaction or savepoint was rolled back for certain, so that none of its writes is stored. Always false if a custom
+   * strategy or a custom `LockTransactions` runs the transaction, because the library can't see how that transaction has ended.
    */
   isUndone(level: Level): boolean {
     return this.transaction.link.source !== undefined && !this.mayBeStored && level.isUndone;
@@ -145,8 +150,8 @@ export class Ending {
         // connection, so this waits for the close.
         if (isSocketErrorOfPostgresJs(transaction.link.socketError ?? error))
           await nextImmediate().then(() => nextImmediate());
-        // postgres.js would crash if it sent a ROLLBACK on the closed connection. The transaction's caller has the error already, so this
-        // callback never ends.
+        // If the connection is closed, never return from this transaction callback. postgres.js would go on to send a ROLLBACK on the
+        // closed connection, and crash. Nobody waits for the callback, because the application has got the error already.
         if (isClosed) await new Promise(() => undefined);
         throw error;
       }
@@ -158,13 +163,14 @@ export class Ending {
     } catch (error) {
       isClosed = endsSession(error);
       if (isOfLock && transaction.isCommitted) throw markAsAfterCommit(error);
-      // postgres.js rejects as soon as its connection closes, while the callback still runs. The transaction counts as lost, so that the
-      // callback sends nothing more on that connection.
+      // When the connection closes, postgres.js rejects at once, although the transaction's callback is still running. Mark the transaction
+      // as lost, so that the callback can send no more queries on that connection.
       if (isOfLock && running !== undefined && thrown === undefined && !mayCommit && isClosed) {
         thrown = { error: this.lose(unusableConnection(error)) };
         transaction.abandon();
       }
-      // If the work throws and the ROLLBACK fails too, some clients reject with the ROLLBACK's error. With a lock, the work's error wins.
+      // If the transaction's code throws and the ROLLBACK fails too, some clients reject with the ROLLBACK's error. If the transaction has
+      // a lock, report the original error instead.
       const first = transaction.hasLocks && thrown !== undefined ? thrown.error : error;
       const reported = transaction.isEnding ? this.failCommit(error) : asLockError(first, this.loss);
       await transaction.end(false);
@@ -176,8 +182,9 @@ export class Ending {
   /** The step before the COMMIT. Waits for un-awaited work, and closes the transaction to new work. Rejects if it must not be committed. */
   prepare(): Promise<void> {
     const { transaction } = this;
-    // A transaction that was rolled back rejects here, with one exception. An earlier `prepare` may have found that PostgreSQL has aborted
-    // a transaction that no transactional call is in (see `failCheck`). That COMMIT is still sent, and ends as it does without the library.
+    // Rejects if the transaction was rolled back. The exception is a transaction that PostgreSQL has aborted, and that contains no call
+    // with `transaction: true`. An earlier `prepare` has only marked that one as rolled back (see `failCheck`). Its COMMIT is still sent,
+    // as it would be without the library.
     if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
       return Promise.reject(this.explain(transaction.failure ?? transaction.refusal()));
     return (this.preparing ??= this.sealAndCheck());
@@ -213,8 +220,9 @@ export class Ending {
     if (transaction.link.lockedFamily !== undefined) throw this.lose(this.lossShownBy(response));
     if (response instanceof LockError || (transaction.isUnderLock && isPgQueryTimeout(response)))
       throw response;
-    // PostgreSQL has aborted a transaction that no transactional call is in, and will turn its COMMIT into a rollback. That is no error
-    // without the library, so nothing is thrown. The transaction only counts as rolled back, so that `afterCommit()` doesn't run its work.
+    // PostgreSQL has aborted the transaction after a failed query, and will silently turn the COMMIT into a rollback. No call with
+    // `transaction: true` is involved here, so don't throw an error that the application wouldn't get without the library. Only mark the
+    // transaction as rolled back, so that the work of `afterCommit()` doesn't run.
     if (hasCode(response, IN_FAILED_TRANSACTION)) transaction.abandon();
   }
 
@@ -289,10 +297,10 @@ export class Ending {
   }
 
   /**
-   * The error that a failed statement rejects with, after {@link handleFailedStatement}.
+   * Chooses the error that the application gets for a failed statement. Call this after {@link handleFailedStatement}.
    *
-   * Usually that is the ORM's own error, as it is if the database rejects the commit. If the transaction was lost for another reason than
-   * this statement, it is the `LockLostError`.
+   * Usually that is the ORM's own error. But if the statement has failed only because the lock or the transaction was lost before, it is
+   * the `LockLostError`, which names the real cause.
    */
   errorFor(error: unknown): unknown {
     const loss = this.transaction.failure ?? this.loss;
@@ -331,9 +339,11 @@ export class Ending {
   }
 
   /**
-   * Replaces PostgreSQL's "current transaction is aborted" by a `LockLostError`, for a call that was rolled back. A method gets that error
-   * if it catches a failed query and sends another one, and the text names neither the cause nor a remedy. If an ORM has copied the error,
-   * the copy is recognized by its code. Returns undefined for any other error.
+   * Turns PostgreSQL's "current transaction is aborted" into a `LockLostError` that names the cause and a remedy. Returns undefined for any
+   * other error.
+   *
+   * A locked method gets PostgreSQL's error if it catches a failed query and sends another one. Call this once the method was rolled back.
+   * An ORM may have copied the error, so it is also recognized by its code.
    */
   explainAbortedError(error: unknown, key: string | undefined): LockLostError | undefined {
     const isCopy = (error as { readonly code?: unknown } | undefined)?.code === IN_FAILED_TRANSACTION;
@@ -353,7 +363,8 @@ export class Ending {
     if (hasCode(response, IN_FAILED_TRANSACTION)) return this.lossOfLevel;
     if (isOutsideTransaction(response))
       return hasCode(failure, LOCK_WAIT_TIMEOUT) ? failedQuery(failure, 'mysql') : ENDED_BY_STATEMENT;
-    // The connection is broken. On MySQL and MariaDB, a statement that the library can't see may have committed before, as DDL does.
+    // The connection is broken, so the server has rolled back. But on MySQL and MariaDB, a statement such as DDL commits implicitly. If the
+    // library can't see the transaction's statements, some writes may therefore be stored.
     return { ...unusableConnection(response), mayBeStored: lockedFamily === 'mysql' && family === undefined };
   }
 
@@ -369,8 +380,8 @@ export class Ending {
   }
 
   /**
-   * Adds "rolled back" to a `LockLostError`, if the application has begun the transaction and the rollback is certain. For a transaction
-   * that a call has begun, `TransactionsOfCall.explain` adds those words, because a call may have several transactions.
+   * Adds "rolled back" to the message of a `LockLostError`, if the rollback is certain. This handles only transactions that the application
+   * has begun. A locked call may have begun several transactions, so for those, `TransactionsOfCall.explain` adds the words.
    */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;

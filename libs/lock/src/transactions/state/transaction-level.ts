@@ -37,17 +37,19 @@ export class Level implements TreeNode {
   /** The original `tx` that the database client has made for this savepoint, before the library began to intercept its queries. */
   handle: object | undefined;
   /**
-   * The async context of the savepoint's own code. A query may use the savepoint's `tx` from an async context outside the transaction, as
-   * in the callback of a stream. That query then runs in this context.
+   * The async context in which the savepoint's code runs. Code outside the transaction, such as the callback of a stream, may send a query
+   * through the savepoint's `tx`. The library then switches to this context for that query.
    */
   frame: Frame | undefined;
   /** Resolves when this transaction or savepoint ends: to true if it was committed or released, and to false if it was rolled back. */
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /**
-   * Whether this is a transaction of the application that has ended without ever having a lock. Work that its code sends afterwards then
-   * runs as if outside any transaction, even after a rollback. The flag stays false if the library has cut code off: if a savepoint {@link
-   * isOrphan}, or if the transaction was rolled back after some code {@link wasDelayed}.
+   * Whether the library ignores this transaction from now on, because the application has begun and ended it without any lock. Later work
+   * from the transaction's code then runs as if outside any transaction, even after a rollback.
+   *
+   * The flag stays false if that later work must be rejected. That is so if a savepoint {@link isOrphan}, or if the transaction was rolled
+   * back after some of its code {@link wasDelayed}.
    */
   isForgotten = false;
   /**
@@ -65,13 +67,13 @@ export class Level implements TreeNode {
    */
   deferredError: Error | undefined;
   /**
-   * Whether a request of other code has waited out its delay and run in this savepoint. Later queries of other code then needn't wait. A
-   * harmless read doesn't set the flag, and neither does a request that was admitted early to end a deadlock.
+   * Whether a query from code outside this savepoint has stopped waiting for the savepoint's end, and has run inside it. Further outside
+   * queries then needn't wait. A harmless read doesn't set the flag, and neither does a request that was admitted early to end a deadlock.
    */
   hasInterleavedWork = false;
   /**
-   * Whether the settings made in this savepoint, such as a tenant, end with it. They do if the savepoint would be a transaction on a
-   * connection of its own without the lock: see `tenants/transaction-settings.ts`.
+   * Whether session settings that are made in this savepoint, such as a tenant, end with the savepoint. This is set for a nested
+   * transaction that would have had its own connection without the lock: see `tenants/transaction-settings.ts`.
    */
   ownsSettings = false;
   /** The transaction or savepoint whose session settings, such as a tenant, this savepoint inherits. Undefined if that is its parent. */
@@ -95,9 +97,12 @@ export class Level implements TreeNode {
    */
   private tables: Set<string | undefined> | undefined;
   /**
-   * The reads that ran while this savepoint was the newest, by the transaction or savepoint whose code sent them. Of a read that may call a
-   * function, the names in its text are kept ({@link namesIn}), to find out later whether it wrote. Without locks, only the reads of other
-   * code are recorded. Nothing is recorded for the transaction itself.
+   * The reads that ran inside this savepoint, grouped by the transaction or savepoint whose code sent them. A read such as `SELECT
+   * create_order()` may have written, which matters at a rollback. So the names in its text are kept ({@link namesIn}), to look the
+   * functions up later.
+   *
+   * If the transaction has no lock, only the reads of code outside the savepoint are recorded. Nothing is recorded for the transaction
+   * itself.
    */
   private reads: Map<Level, Set<string>> | undefined;
 
@@ -126,9 +131,9 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether the library is the reason that the code in this transaction or savepoint may still send queries after a rollback. Either the
-   * code doesn't know of the rollback ({@link isOrphan}), or the queue has delayed its queries, which would otherwise have run before the
-   * rollback.
+   * Whether the library has caused this code to outlive its rollback, so that the code's later writes must reject. That happens in two
+   * ways. The savepoint was rolled back from outside, unknown to its code ({@link isOrphan}). Or the library's queue has delayed queries
+   * that would otherwise have run before the rollback.
    */
   get isCutOff(): boolean {
     return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
@@ -175,13 +180,12 @@ export class Level implements TreeNode {
   }
 
   /**
-   * The SELECTs that make a rollback of this savepoint harm other code, if they have called a function that writes. If other code has run
-   * `SELECT create_order()` inside this savepoint, that code would lose its write. And the savepoint's own `SELECT create_order()` may have
-   * changed what other code has read meanwhile.
+   * The SELECTs to examine when this savepoint is rolled back. If one of them has written through a function, as `SELECT create_order()`
+   * may, the rollback harms code outside the savepoint. Either the SELECT came from that code, which loses its write. Or the SELECT is the
+   * savepoint's own, and outside code may have read what it wrote.
    *
-   * In a savepoint without a callback, as from `startTransaction()`, the savepoint's own SELECTs don't count, because the rest of its
-   * method looks like other code. So a method may call such a function through a query runner, read through a repository, and roll the
-   * runner back. That goes unnoticed even if the repository has seen the function's write.
+   * The second case is ignored for a savepoint without a callback, as from `startTransaction()`. The library can't tell which code belongs
+   * to such a savepoint. So it doesn't notice if a repository has read a function's write that a query runner then rolls back.
    */
   get possiblyWritingReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
@@ -192,10 +196,11 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether a rollback of this savepoint undoes the work of other code, which would go on as if its work had succeeded.
+   * Whether rolling back this savepoint would undo work that outside code has done inside it. That code would go on as if its work had
+   * succeeded.
    *
-   * A savepoint without a callback protects other code less. A rollback of Kysely's `savepoint()` undoes every query since the savepoint,
-   * whichever part of the method sent it.
+   * Not all such work is detected in a savepoint without a callback. For example, the rollback of Kysely's `savepoint()` undoes every query
+   * since the savepoint, whichever part of the method has sent it.
    */
   get harmsOthers(): boolean {
     return [...(this.dependents ?? [])].some((level) => !level.isUndone);
@@ -259,8 +264,8 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Moves the records of this savepoint's writes and reads to the savepoint around it. Drops them if there is none, because nothing is
-   * recorded for the transaction itself.
+   * Called when this savepoint is released. Hands the records of its writes and reads to the savepoint around it, whose rollback would now
+   * undo that work. If only the transaction is around it, the records are dropped, because only savepoints need them.
    */
   mergeIntoEnclosing(): void {
     const { enclosing, tables = [], dependents = [], reads = [] } = this;

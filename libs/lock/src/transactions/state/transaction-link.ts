@@ -7,8 +7,8 @@ import type { RawLevels } from './raw-savepoints.js';
 import type { TransactionSource } from './transaction-source.js';
 
 /**
- * The steps of a commit or rollback that depend on the database client, and that `Ending` calls. All are absent if the client sends its
- * statements without the library.
+ * The parts of a commit or rollback that differ between database clients. The class `Ending` runs the commit or rollback, and uses these.
+ * All members are absent if the client sends its statements without the library.
  */
 interface EndingSteps {
   /**
@@ -20,20 +20,23 @@ interface EndingSteps {
   readonly strategy?: string | undefined;
   /** Whether the COMMIT is sent without waiting for un-awaited work, because the transaction's queries don't pass the queue. */
   readonly commitsAtOnce?: boolean;
-  /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the link doesn't know that. */
+  /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the ORM's adapter can't tell. */
   readonly isEndedByApplication?: boolean;
-  /** Whether the release of the locks that were taken inside the transaction begins before the ROLLBACK is sent. */
+  /** Whether a rollback starts to release the transaction's locks before it sends the ROLLBACK, instead of after the response. */
   readonly releasesBeforeRollback?: boolean;
   /** Set if postgres.js has failed a query with a socket error. It is kept here, because the application may catch or replace the error. */
   readonly socketError?: Error | undefined;
   /**
-   * Resolves when no query is running any more, and may end a query by force. If the method is absent or returns undefined, `Ending` simply
-   * waits for the running query.
+   * Called before the COMMIT or ROLLBACK. Resolves when the connection has no running query any more, and may end a query by force to get
+   * there. If the method is absent or returns undefined, the library simply waits for the query.
    */
   drain?(isCommit: boolean): Promise<unknown> | undefined;
   /** Queries the database whether the transaction is open, and rejects if it is not. The caller already has the connection. */
   checkOpen?(): Promise<unknown> | undefined;
-  /** Checks, as the last step before the COMMIT, that the transaction is open. For clients that don't show the COMMIT's response. */
+  /**
+   * Called just before the COMMIT, and rejects if the transaction is no longer open. This is for database clients that hide the COMMIT's
+   * response, which would show that the server has rolled back instead.
+   */
   checkBeforeCommit?(): Promise<unknown> | undefined;
   /** Called by `Transaction.fail`. Rolls back at once, although the transaction's code may still run. */
   abort?(cause: Error): void;
@@ -41,7 +44,9 @@ interface EndingSteps {
   tellLoss?(loss: LockLostError): void;
 }
 
-/** Connects one `Transaction` to the data layer that has its connection. */
+/**
+ * The interface through which the library's `Transaction`, which is the same for all ORMs, uses the ORM that has the database connection.
+ */
 export interface Link extends EndingSteps, MethodHooks {
   /**
    * Names the class that implements this interface, such as `layer` for `LayerLink`. `instanceof` would fail if a process loads two copies
@@ -50,8 +55,8 @@ export interface Link extends EndingSteps, MethodHooks {
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
   /**
-   * The library's state for the transaction's data source, by which queries find their transaction. Undefined if the `Transaction` only
-   * represents a transaction of a custom strategy, which the library can't see: see `TransactionsOfCall`.
+   * The library's state for the data source that the transaction was begun on. A query looks for a transaction with its own data source.
+   * Undefined if a custom strategy runs the real transaction, so that the library can't see it: see `TransactionsOfCall`.
    */
   readonly source?: TransactionSource;
   /** The kind of database. Undefined if the library sees none of the transaction's queries. */
@@ -79,7 +84,7 @@ export interface Link extends EndingSteps, MethodHooks {
   nextSavepoint?(): SavepointMaker | undefined;
   /** Rejects if the database would reject a RELEASE of the newest savepoint. */
   checkSavepoint?(): Promise<unknown> | undefined;
-  /** The last step inside a savepoint that succeeds. The caller already has the connection. */
+  /** Called just before a savepoint is released, for a last statement inside it. The caller already has the connection. */
   beforeRelease?(level: Level): Promise<unknown> | undefined;
   /** Called when a savepoint was released or rolled back. */
   savepointEnded?(): void;
@@ -92,11 +97,14 @@ export interface Link extends EndingSteps, MethodHooks {
   isSuspended?: (() => boolean) | undefined;
   /** Called when the running call requests a lock in the transaction. */
   expectLock?(key: string): void;
-  /** Whether one of the values, such as the arguments of an event handler, shows this transaction: see `TransactionScope.isAmong`. */
+  /**
+   * Whether one of the values, such as the arguments of an event handler, is a `tx` or entity manager of this transaction: see
+   * `TransactionScope.isAmong`.
+   */
   isAmong?(values: readonly unknown[]): boolean | undefined;
   /**
-   * Called when a call inside the transaction has got a lock. Checks whether the transaction's snapshot is older than that lock: see
-   * `TransactionScope.noteNewLock`.
+   * Called when a call inside the transaction has got a lock. Checks whether the transaction's REPEATABLE READ snapshot is older than the
+   * lock, and so may lack the writes of the lock's previous holder.
    */
   noteNewLock?(label: string, key: string): Promise<void>;
 }

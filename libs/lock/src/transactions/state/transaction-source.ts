@@ -8,15 +8,21 @@ import { PoolMonitor } from './pool-monitor.js';
 
 /** The phrases that one ORM puts into messages that all ORMs share, so that a user of Knex gets no advice for TypeORM. */
 export interface Wording {
-  /** What the ORM calls the object through which a query runs in a certain transaction. */
+  /** How error messages name the object that sends queries into a given transaction. For TypeORM: "the manager of that transaction". */
   readonly handle: string;
-  /** What the ORM calls a nested transaction without a callback. */
+  /** How error messages name a nested transaction that is begun without a callback. For TypeORM: "a query runner". */
   readonly manual: string;
   /** The advice to use a callback for a transaction that was begun without one, as by `startTransaction()`. */
   readonly useCallback: string;
-  /** A sentence on how the ORM may begin a second transaction by itself, with the remedy. */
+  /**
+   * An extra sentence for error messages, if the ORM can begin a second transaction unasked, as MikroORM does for the `flush()` of a fork.
+   * The sentence says how to avoid that.
+   */
   readonly secondTransaction?: string;
-  /** What a query must be sent through to join the transaction of a call. Undefined if that is the injected client. */
+  /**
+   * How error messages name the object whose queries run in a locked call's transaction, such as "txHost.tx". Undefined if that is simply
+   * the injected client.
+   */
   readonly joining?: string;
 }
 
@@ -34,9 +40,15 @@ const CATALOG_TTL_MS = 10_000;
  */
 const MAX_CATALOG_WAIT_MS = 3_000;
 
-/** What the library remembers of one data source or transaction host. Each data layer adds its own members. */
+/**
+ * The state that the library keeps across the transactions of one data source, or one `TransactionHost` of nestjs-cls. The adapter of each
+ * ORM adds its own members.
+ */
 export class TransactionSource {
-  /** The views and routines that return rows of the snapshot even to a locking read. Undefined until `Snapshot` has queried them. */
+  /**
+   * The views and stored routines through which even `LOCK IN SHARE MODE` doesn't get the newest rows under REPEATABLE READ. Undefined
+   * until the class `Snapshot` has queried them.
+   */
   unlockableViews: readonly string[] | undefined;
   /** The stored functions that may write. Undefined until the database was queried for them. */
   functions: readonly string[] | undefined;
@@ -46,8 +58,9 @@ export class TransactionSource {
    */
   hasTenantHook = false;
   /**
-   * An object that the data layer's client shares with all its copies, such as Knex's logger. By that object, `stray-writes.ts` recognizes
-   * a write of this client outside a call's transaction. Undefined if such writes are not rejected.
+   * Identifies the database client of this data source. It is an object that the client shares with all its copies, such as Knex's logger.
+   * `stray-writes.ts` uses it to reject writes that go through this client, but bypass a locked call's transaction. Undefined if such
+   * writes are allowed.
    */
   client: object | undefined;
   readonly pool = new PoolMonitor();
@@ -61,15 +74,20 @@ export class TransactionSource {
    */
   private catalogQuery: Promise<unknown> | undefined;
 
-  /** Whether the database client shows the running code no transaction, although the library's async context may show one. */
+  /**
+   * Whether the database client reports that the running code is in no transaction. The library's own async context may still show one,
+   * which then doesn't count.
+   */
   get isSuspended(): boolean {
     return false;
   }
 
   /**
-   * Resolves to the catalog of the session settings that decide which rows a query sees, such as an `app.tenant` in a row-level security
-   * policy. One call queries the database, and all other calls share the result. The result expires, because a migration may add a policy.
-   * If the query is slow, the result is kept longer, so that these queries take a thousandth of the time.
+   * Resolves to a catalog of the session settings that decide which rows a query sees, such as an `app.tenant` in a row-level security
+   * policy.
+   *
+   * The catalog is read from the database, and cached for all calls. The cache expires, because a migration may add a policy. The slower
+   * the query is, the longer the cache lasts, so that the query takes at most a thousandth of the time.
    *
    * @param send - undefined if the database must not be queried at this moment
    */

@@ -122,19 +122,20 @@ export function isLevelFrame(frame: Frame): frame is LevelFrame {
 }
 
 /**
- * A database transaction that has locks or may get some, whichever library has its connection.
+ * Tracks a database transaction that has locks or may get some, with any ORM. It orders the transaction's queries and savepoints, and
+ * decides what happens to work that arrives after the end, usually because an `await` is missing:
  *
- *     open ── settle, seal ──► ending ──► committed: later work begins afresh
+ *     open ── settle, seal ──► ending ──► committed: later work runs outside, or in a new transaction
  *       └─────── fail ───────────┴──────► undone: later reads run outside and read-only, later writes reject
  *
- * Later reads reject too, as long as `Ending.refusesReads` says so.
+ * If the server has ended the transaction by itself, later reads may reject too: see `Ending.refusesReads`.
  *
  * Three members tell how closely the transaction is tied to a lock. Each includes the one before it:
  *
  * - {@link hasLocks}: a call inside the transaction has requested a lock.
- * - {@link isUnderLock}: or the transaction was begun inside a locked call.
- * - {@link hasLateWorkRules}: or the running code holds a lock. Then the rules of the diagram apply to late work, and the queue admits one
- *   query at a time.
+ * - {@link isUnderLock}: the same, or the transaction was begun inside a locked call.
+ * - {@link hasLateWorkRules}: the same, or the running code holds a lock. Only then do the diagram's rules for later work apply, and only
+ *   then do queries run one at a time.
  *
  * If no lock is involved, this class only makes other work and the commit wait for an open savepoint.
  */
@@ -229,11 +230,12 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether the library handles a query or call that arrives after its transaction or savepoint has ended, for example by rejecting a write
-   * after a rollback. If no lock is involved, such late work is left to the database client, as it is without the library.
+   * Whether the library steps in when a query or call arrives after its transaction or savepoint has ended, for example by rejecting a
+   * write after a rollback.
    *
-   * There are two exceptions: the library has failed the transaction, or has cut the code off (`Level.isCutOff`). The code then goes on
-   * without knowing of the rollback, and the rest of its writes would be stored without the earlier ones.
+   * It does so if a lock is involved. It also does so if the library itself has failed the transaction, or has made the code outlive a
+   * rollback (`Level.isCutOff`). That code doesn't know of the rollback, so only its remaining writes would be stored. In all other cases,
+   * the database client handles the work as it does without the library.
    */
   hasLateWorkRules(level = this.level): boolean {
     return (
@@ -277,13 +279,13 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Milliseconds since the transaction's last query, for the warning about a method that hangs on a query outside its transaction.
-   * Undefined if the transaction is not open, or the library would see that outside query.
+   * For how many milliseconds the transaction has sent no query. A long pause causes a warning, because the method may hang on a query that
+   * it has sent on another connection. Undefined if the transaction is not open, or if the library can see such queries directly.
    */
   get stalledFor(): number | undefined {
     if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
-    // The transaction doesn't count as stalled while its code waits for a lock, or while a savepoint without a callback waits for another
-    // such savepoint. Each of those waits has a warning of its own.
+    // Two kinds of pause don't count as a stall, because each has its own warning. The code may be waiting for a lock. Or a savepoint
+    // without a callback, as from `startTransaction()`, may be waiting for another such savepoint to end.
     const waitsForLock = [...(this.root.waits ?? [])].some(({ atStore }) => atStore !== undefined);
     return this.isBusy || waitsForLock || this.queue.hasSecondManual
       ? 0
@@ -380,14 +382,15 @@ export class Transaction implements TransactionScope {
     };
     const recordAndSend = (slot: Slot): Promise<T> => {
       if (slot.isFlushed) return inside(slot);
-      // The code of a rolled-back savepoint may still send `SELECT create_order()`, which looks like a read. The function's writes must not
-      // be stored, so the read gets a savepoint that is rolled back too. On PostgreSQL the read then fails, as it does after the whole
-      // transaction. On MySQL and MariaDB it may seem to succeed, but its writes are undone.
+      // This read comes from a savepoint that was rolled back, so it must store nothing. But it may write through a function, as in `SELECT
+      // create_order()`. So it runs in an extra savepoint, which is rolled back too. On PostgreSQL, such a write fails. On MySQL and
+      // MariaDB it may seem to succeed, but is undone.
       if (typeof statement === 'string' && this.refusesWrites(level))
         return this.stack.withoutWrites(() => inside(slot));
-      // A method calls `runner.startTransaction()`, updates a row, reads the row through a repository, and rolls the runner back. So far,
-      // the library has only warned. If the method goes on to write to that table, it could store the rolled-back values, so the call fails
-      // here. Both checks can miss rows that a function wrote inside a `SELECT`.
+      // Fails the transaction if this write could store values that were rolled back. For example, a method calls
+      // `runner.startTransaction()`, updates a row, reads the row through a repository, and rolls the runner back. That alone only logs a
+      // warning, but now the method writes to the same table. Neither the warning nor this check notices all rows that a function has
+      // written inside a `SELECT`.
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         const { manual, useCallback, handle } = this.wording;
         this.fail(
@@ -407,9 +410,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Decides whether a SELECT that calls a function, as in `SELECT create_order()`, may write. If so, the SELECT must wait for the savepoint
-   * of other code as long as a write does. It counts as a plain read once the database's list of writing functions shows that it calls none
-   * of them.
+   * Sets `request.mayWrite` for a SELECT that calls a function, as in `SELECT create_order()`. The flag decides how long the SELECT waits
+   * while other code has a savepoint open: a write waits longer than a read. The flag is true until the database's list of writing
+   * functions shows that the SELECT calls none of them.
    */
   private classifyRead(request: ConnectionRequest, sql: string): void {
     const known = this.link.source?.functions;
@@ -466,8 +469,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Calls `inside` when the queue gives the request the connection. If the transaction has ended first, it calls `late` instead, or throws
-   * if the rollback forbids the request: see {@link refuses}.
+   * Waits in the queue for the transaction's connection, and then calls `inside`. If the transaction ends first, this calls `late` instead.
+   * It throws if the request is not allowed after a rollback, as a write isn't: see {@link refuses}.
    */
   private async dispatch<T>(
     request: ConnectionRequest,
@@ -475,8 +478,9 @@ export class Transaction implements TransactionScope {
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    // If no lock is involved, code may still send queries and begin savepoints after a rollback, as it may without the library. This is
-    // decided before the wait, because a savepoint that was requested before the rollback belongs to the work that has failed.
+    // Whether the request may still run after a rollback, provided that no lock is involved. Queries may, as they do without the library. A
+    // new savepoint may only if it is requested after the rollback. One that was requested earlier belongs to the failed work, which is why
+    // this is decided before waiting for the connection.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
     if (this.admits(request, mayBeLate)) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
@@ -484,16 +488,16 @@ export class Transaction implements TransactionScope {
       const slot = entering instanceof Slot ? entering : await entering;
       try {
         if (slot !== undefined && (slot === entering || slot.isFlushed || this.admits(request, mayBeLate))) {
-          // Before a lock is taken or a savepoint begins, this restores the calling code's session settings, such as its tenant. For a
-          // query, `QueueingGate` does that.
+          // Parallel code in this transaction may have changed the connection's session settings, such as the tenant. Restore those of the
+          // calling code before a lock is taken or a savepoint begins. For ordinary queries, `QueueingGate` does that.
           const needsSettings = purpose === 'lock' || purpose === 'begin' || purpose === 'manual begin';
           const preparing = needsSettings ? this.link.settings?.apply(level) : undefined;
           if (preparing !== undefined) await preparing;
           return await runAt({ outer: frame, node: slot }, () => inside(slot));
         }
       } catch (error) {
-        // The lock may be lost while a SAVEPOINT or RELEASE runs. The caller should get the `LockLostError`, not the driver's error. The
-        // errors of ordinary queries are replaced in `QueueingGate`, which these statements don't pass.
+        // If a SAVEPOINT or RELEASE has failed because the lock was lost meanwhile, throw the `LockLostError` instead of the driver's
+        // error. For ordinary queries, `QueueingGate` makes the same replacement.
         const isOfSavepoint = purpose === 'begin' || purpose === 'manual begin' || purpose === 'release';
         throw isOfSavepoint && this.hasLocks && this.failure instanceof LockLostError
           ? this.refusal()
@@ -503,15 +507,17 @@ export class Transaction implements TransactionScope {
       }
     }
     if (this.isEnding) await this.decided();
-    // In `Promise.all([a, b])`, query a may fail and end the transaction while b waits. The caller must get a's error, so b rejects later.
+    // Delays this rejection by one tick of the event loop. In `Promise.all([a, b])`, query `a` may have failed and ended the transaction
+    // while `b` was waiting. `a` must reject first, so that the application sees the real cause.
     if (this.isLost) await nextImmediate();
     if (this.refuses(request, mayBeLate)) throw this.refusal();
     return late();
   }
 
   /**
-   * Whether a request may still run in the transaction. While the commit waits for a running query, that query may await a further query,
-   * as an extension of Prisma does. The inner query is admitted, or the two would wait for each other.
+   * Whether a request may still run in the transaction. Normally the transaction must be open. The exception is a query that another
+   * running query awaits, as in an extension of Prisma. It may run even while the commit waits for the outer query, which could otherwise
+   * never end.
    */
   private admits(request: ConnectionRequest, mayBeLate: boolean): boolean {
     const isInTime =
@@ -519,7 +525,10 @@ export class Transaction implements TransactionScope {
     return isInTime && !this.refuses(request, mayBeLate);
   }
 
-  /** Whether a request must reject because its transaction or savepoint was rolled back. Reads and rollbacks never reject for that. */
+  /**
+   * Whether a request, such as a write, must reject because its transaction or savepoint was rolled back. A read or a rollback is always
+   * allowed. With `mayBeLate`, the request rejects only if {@link refusesWrites} says so.
+   */
   private refuses({ purpose, level }: ConnectionRequest, mayBeLate: boolean): boolean {
     return (
       purpose !== 'read' && purpose !== 'undo' && (mayBeLate ? this.refusesWrites(level) : level.isUndone)
@@ -622,8 +631,8 @@ export class Transaction implements TransactionScope {
       const left = deadline - performance.now();
       if (left <= 0) break;
       if (this.queue.hasWorkIn(level) || this.pendingWork?.hasOperationIn(level)) await this.nextChange(left);
-      // Stops waiting only if no query has run during the two ticks of the event loop above. On a busy machine, a whole query can fit into
-      // them, and its savepoint may be just about to request its RELEASE.
+      // No work is pending. Still, stop waiting only if no query has run during the two ticks of the event loop above. On a busy machine,
+      // an inner savepoint can finish a whole query in that time, and be just about to request its RELEASE.
       else if (level.activeAt === activeAt) break;
     }
     level.isFailing = false;
@@ -649,7 +658,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs work in a new savepoint, and rolls that back if the work throws. If the transaction has ended first, it calls `afresh` instead.
+   * Runs `work` in a new savepoint, and rolls the savepoint back if `work` throws. If the transaction ends before the savepoint can begin,
+   * this calls the fallback `afresh` instead.
    */
   async inSavepoint<T>(
     work: (level: Level) => Promise<T>,
@@ -658,8 +668,8 @@ export class Transaction implements TransactionScope {
   ): Promise<T> {
     const level = await this.begin(isManual, this.level, make);
     if (level?.savepoint === undefined) return afresh();
-    // In `db.transaction((tx) => tx.insert(…))`, the returned query may begin only when it is awaited. `Promise.resolve` starts the query
-    // while the savepoint's frame is still around it.
+    // In `db.transaction((tx) => tx.insert(…))`, the returned query is lazy, and begins only when it is awaited. `Promise.resolve` starts
+    // the query here, inside the savepoint's async context.
     const inside = (): Promise<T> => this.enter(() => Promise.resolve(work(level)), joinsAllQueries, level);
     const { savepoint } = level;
     try {
@@ -667,7 +677,8 @@ export class Transaction implements TransactionScope {
       await this.release(level, result);
       return result;
     } catch (error) {
-      // A locked call needs no second wait: the call has run `beforeRollback` already, before it let its event listeners start.
+      // Waits for the savepoint's un-awaited queries before the rollback. This is skipped for the savepoint of a locked call
+      // (`joinsAllQueries`), because such a call has already waited, before it let its event listeners start.
       if (!joinsAllQueries) await this.beforeRollback(level);
       await this.undo(level, error);
       return savepoint.resultAfterFailure(error) as Promise<T>;
@@ -675,10 +686,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs the method of a transactional call in a savepoint, so that the method's writes are undone if it throws. No savepoint is begun if
-   * the call has begun this transaction, or has a savepoint in it already.
+   * Runs the method of a call with `transaction: true` in a savepoint, so that the method's writes are undone if it throws. No savepoint is
+   * needed if the call has begun this transaction, or already has a savepoint in it.
    *
-   * Un-awaited work may make the call after the transaction has committed. Then `afresh` takes the lock again, and commits separately.
+   * If nobody awaits the call, the transaction may have committed by now. Then `afresh` runs instead, which takes the lock again and uses a
+   * new transaction.
    */
   runCall<T>(
     work: () => Promise<T>,
@@ -735,8 +747,9 @@ export class Transaction implements TransactionScope {
   }
 
   async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
-    // Collects the savepoints that this call has begun without a callback, as by `startTransaction()`. The async context can't show whether
-    // the call's code runs inside such a savepoint or beside it. So if one is rolled back, the outcome is reported as in doubt.
+    // Collects the open savepoints that the locked call has begun without a callback, as by `startTransaction()`. The library can't tell
+    // whether the running code belongs to such a savepoint. So if one of them is rolled back, this method reports that it doesn't know
+    // whether the code's writes were stored.
     const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
     const own = isLevel(node) ? node : this.root;
     const levels = [own, this.root, ...manual];
@@ -744,8 +757,8 @@ export class Transaction implements TransactionScope {
     const [isKept, isCommitted, ...areManualKept] = await Promise.all(
       levels.map(({ ended }) => ended.promise),
     );
-    // A savepoint that was released is still undone if the savepoint around it is rolled back. The async context doesn't show that outer
-    // savepoint if MikroORM has begun it, so `isUndone` is checked too.
+    // Checks whether the code's writes were rolled back. A savepoint that was released is still undone if an outer savepoint is rolled
+    // back. `own.isUndone` covers that even if MikroORM has begun the outer savepoint, which the library's async context doesn't show.
     if (!isKept || !isCommitted || own.isUndone || isRawUndone?.() === true) return 'undone';
     if (!areManualKept.includes(false)) return 'stored';
     const { wording } = this;
@@ -769,7 +782,8 @@ export class Transaction implements TransactionScope {
     const observed = signals();
     const checks = (this.checks ??= new Set());
     for (const signal of observed) {
-      // Any number of nested calls may borrow one lock, and each listens to the lock's signal. Node would warn of more than ten listeners.
+      // Any number of nested calls may reuse the lock of an outer call, and each adds a listener to that lock's signal. Node would warn of
+      // a leak above ten listeners.
       if (checks.size > 0) setMaxListeners(0, signal);
       signal.addEventListener('abort', check);
     }
@@ -819,7 +833,8 @@ export class Transaction implements TransactionScope {
         hasUnfinishedWork || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = (this.pendingWork?.lastProgress() ?? settlingSince) + limit - performance.now();
       if (left <= 0) this.failForListener();
-      // If no lock is involved, the COMMIT just follows the running queries, and waits for no later ones.
+      // The wait before the COMMIT is over at the timeout, or when no work is left. If no lock is involved, a query that is already running
+      // doesn't count as work: the COMMIT simply follows it.
       this.isSettled =
         left <= 0 || !(hasUnfinishedWork || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);
@@ -828,8 +843,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Fails the transaction if the commit's wait has timed out while an event listener with the same key still runs. Otherwise the call would
-   * succeed, and only the log would tell that the listener's writes were rejected.
+   * Called when the commit has timed out waiting for un-awaited work. Fails the transaction if an event listener that needs this
+   * transaction's lock is still running. After a commit, the listener's writes would be rejected, but the locked call would succeed, and
+   * only the log would show the loss.
    */
   private failForListener(): void {
     const listener = this.pendingWork?.listener;
@@ -844,9 +860,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Rolls back the savepoints that are still open when the commit's wait has timed out, as after a `return` that skips
-   * `runner.commitTransaction()`. If a savepoint has written, or a statement of the application still runs, the savepoints are left to
-   * {@link abortUnfinishedWork}. A running statement of {@link sendFirst} doesn't count, because a renewal may be due just then.
+   * Rolls back the savepoints that the application has left open, once the commit has timed out waiting for them. For example, a `return`
+   * may have skipped `runner.commitTransaction()`.
+   *
+   * Does nothing if one of the savepoints has written, or a statement of the application is still running. {@link abortUnfinishedWork}
+   * handles those cases. The library's own urgent statements, such as a lock's renewal, don't count as running.
    */
   private async dropSavepoints(): Promise<void> {
     const { savepoints, running } = this.queue;
@@ -910,8 +928,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * For libraries that commit when a callback resolves. Runs the work as that callback, and then waits for un-awaited work. After
-   * {@link fail}, it rejects at once, without waiting for the work.
+   * The body of the callback in `db.transaction(callback)`, for clients that commit when that callback resolves. Runs `work`, and then
+   * waits for the work that it has left un-awaited. If the transaction fails meanwhile ({@link fail}), this rejects at once, without
+   * waiting for `work`.
    */
   async complete<T>(work: () => Promise<T>): Promise<T> {
     try {
@@ -1031,15 +1050,18 @@ function isLevel(node: TreeNode): node is Level {
 }
 
 /**
- * How long a commit waits for un-awaited work: open savepoints, queued queries, and the end of the next nested call. If the lock's `ttl` is
- * longer, the commit waits for that time instead. Two parallel un-awaited loops of queries get this time too, because one of the loops
- * always has a query in the queue.
+ * How long a commit waits for work that the method has not awaited: open savepoints, queued queries and nested locked calls. The time
+ * restarts when a nested call ends. If the lock's `ttl` is longer, the commit waits for that time instead.
+ *
+ * A single un-awaited loop of queries gets only `MAX_QUERY_LOOP_MS`. Two parallel loops get this longer time, because one of them always
+ * has a query in the queue.
  */
 const MAX_SETTLE_MS = 10_000;
 
 /**
- * How long a commit or rollback waits for a single un-awaited loop of queries. The loop's later queries run outside the transaction, or
- * reject. The query that is running at the timeout still delays the COMMIT: see {@link Transaction.drain}.
+ * How long a commit or rollback waits for a loop of queries that the method has started, but not awaited. After this time, the loop's
+ * remaining queries run outside the transaction, or reject. The query that is running at that moment may still finish: see
+ * {@link Transaction.drain}.
  */
 const MAX_QUERY_LOOP_MS = 2_000;
 

@@ -1,15 +1,16 @@
 /**
- * Code that chooses its own tenant in a savepoint still has the other settings of the method around it. One of those settings may bypass
- * the row-level security:
+ * Keeps a nested transaction from seeing the rows of other tenants. Inside a locked call, a nested transaction is a savepoint, so it
+ * inherits the method's session settings. One of those may bypass row-level security:
  *
  *     await db.query("SET LOCAL app.bypass = 'on'");
  *     await db.transaction((tx) => tx.query("SET LOCAL app.tenant = 'b'").then(() => tx.query('SELECT * FROM invoice')));
  *
  * On a connection of its own, the inner transaction would see only the rows of b. As a savepoint it would see all rows, so its query
- * rejects. Clearing the inherited settings is no cure. That could hide rows in silence, or show more rows, because a policy may be open to
- * an empty tenant. Only an on/off switch is cleared, and only if another scope or another branch of a start hook has turned it on.
+ * rejects.
  *
- * `transaction-settings.ts` explains scopes and doubtful savepoints.
+ * Clearing the inherited settings is no general cure. It could silently hide rows, or show more, because a policy may allow all rows for an
+ * empty tenant. The library only clears an on/off setting that clearly belongs to other code: to an outer nested transaction, or to an
+ * earlier run of a hook such as `onBegin` that took another branch. `transaction-settings.ts` has the general rules.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { SETTINGS } from '../../sql/connection-settings.js';
@@ -36,8 +37,8 @@ interface Context {
 }
 
 /**
- * Returns an error if a savepoint has chosen its own tenant, but has inherited another session setting, such as `app.bypass`, that may show
- * its query other rows. The connection must have the savepoint's settings already.
+ * Returns an error if the code in a savepoint has set its own tenant, but has also inherited a session setting such as `app.bypass`. That
+ * setting could show the code the rows of other tenants. Call this after the savepoint's settings were applied to the connection.
  */
 export async function refusalOfInherited(level: Level, context: Context): Promise<Error | undefined> {
   const { values } = context;
@@ -83,16 +84,17 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // Picks the settings of this savepoint that conflict with the inherited one. If the inherited setting may bypass row-level security,
-      // all changes conflict. Otherwise a nested locked call may rely on its caller's user or tenant, and so may code that only takes a
-      // role, or turns a switch on.
+      // The savepoint has inherited the session setting `name`. This picks the savepoint's own changes, such as a new tenant, that are
+      // unsafe together with it. If `name` may bypass row-level security, every change is unsafe. Otherwise some changes are fine: a nested
+      // locked call may rely on its caller's user or tenant, and so may code that only sets a role, or turns an on/off setting on.
       const choosers = changed.filter(
         ([chosenName, { isOfHook, value }]) =>
           mayBypass ||
           (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
-      // A nested transaction that would have had its own connection without the lock must not keep a setting of its method that bypasses
-      // row-level security. So its query rejects even if it sets the same tenant that the method has.
+      // Normally only a changed tenant makes the query reject. But suppose that the locked method has made a setting which bypasses
+      // row-level security, and this nested transaction would have had its own connection without the lock. It would not have had that
+      // setting there. So its query rejects even if it has set the same tenant as the method.
       const isOfMethod = !entry.isOfHook || isLocal(name, entry);
       const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);
@@ -103,8 +105,8 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
 }
 
 /**
- * Whether a setting ends with the transaction, as after `SET LOCAL`. A hook may make a session's setting only once per connection, so the
- * absence of that setting in a later run of the hook means nothing.
+ * Whether a setting lasts only until the end of the transaction, as after `SET LOCAL`. A hook such as `onBegin` must make such a setting on
+ * each run. It may make a lasting setting only once per connection, so if a later run omits that one, the setting is still wanted.
  */
 function isLocal(name: string, { query }: SettingEntry): boolean {
   return query === undefined || SETTINGS.postgres.localNamesIn(...query).includes(name);

@@ -1,6 +1,6 @@
 /**
- * Decides whose settings, such as the tenant, a statement runs with. Usually they are those of the running code's level. But the code may
- * use the handle of a transaction further out:
+ * Decides whose session settings, such as the tenant, a statement runs with. Usually they are those of the innermost transaction or
+ * savepoint around the running code. But the code may use the `tx` of an outer transaction:
  *
  *     db.transaction((outer) => db.transaction((inner) => outer.query(…)))
  *
@@ -20,8 +20,11 @@ interface Owner extends TreeNode {
 }
 
 /**
- * The transaction or savepoint whose session settings, such as a tenant, a query through a `tx` gets. That is the savepoint of the running
- * code, but without the nested transactions with their own settings (`ownsSettings`) that the code has entered since it got the `tx`.
+ * Finds whose session settings, such as a tenant, apply to a query that is sent through a `tx`. `handle` is the transaction or savepoint of
+ * that `tx`, and `running` is the one that the running code is in.
+ *
+ * Normally the result is `running`. But nested transactions with their own settings (`ownsSettings`) are skipped if they lie inside
+ * `handle`, because without the lock they would be on other connections.
  */
 function ownerThrough(handle: Level, running: Level): Level {
   const chain = settingsChainOf(running);
@@ -31,8 +34,8 @@ function ownerThrough(handle: Level, running: Level): Level {
 }
 
 /**
- * Runs an operation of a `tx` or entity manager, so that its statements get that object's session settings, such as the tenant, even if the
- * calling code is in a savepoint with other settings.
+ * Runs an operation that was called on a `tx` or entity manager, with the session settings of that object's transaction, such as its
+ * tenant. This matters if the calling code is in a nested transaction with other settings, but uses the outer `tx`.
  */
 export function runThroughHandle<T>(handle: Level, running: Level, work: () => T): T {
   if (handle === running) return work();
@@ -45,8 +48,8 @@ export function runAsStartHook<T>(level: Level, hook: () => T): T {
 }
 
 /**
- * Finds the entry of the async context that gives the running code the session settings of another transaction or savepoint, as when the
- * code uses an outer `tx`. Undefined if the code has the settings of its own savepoint.
+ * Finds out whether the running code must use the session settings, such as the tenant, of another transaction or savepoint than its own.
+ * That happens when code in a nested transaction uses the outer `tx`. Returns the marker that says so in the async context, or undefined.
  */
 export function settingsOwnerAround(): Owner | undefined {
   let found: Owner | undefined;

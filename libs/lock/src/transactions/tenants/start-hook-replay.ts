@@ -75,8 +75,9 @@ export class StartHookReplay {
    */
   run(hook: StartHook): Promise<boolean> | undefined {
     const { level } = this.link.transaction;
-    // The hook doesn't run again if it has written rows, which would be written twice. It doesn't run for a call directly inside a
-    // transaction of the application either, because that call would have the transaction's tenant without the lock, too.
+    // A hook such as `onBegin` is not run again in two cases. If its first run has written rows, those would be written twice. And if the
+    // call sits directly in a transaction that the application has begun, the call should keep that transaction's tenant, as it would
+    // without the lock.
     return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
@@ -90,8 +91,9 @@ export class StartHookReplay {
   }
 
   /**
-   * Empties the role and the custom settings of the hook's first run, before the hook runs again. The hook may need rights that it gave up
-   * in the first run, or throw if a tenant is set already. A setting that the hook doesn't make again comes back afterwards.
+   * Prepares the second run of a hook such as `onBegin`, by emptying the role and the custom settings that its first run has made.
+   * Otherwise the hook might lack rights that it has given up, or throw because a tenant is set already. Any setting that the second run
+   * doesn't make is restored afterwards.
    */
   private async hideFirstRun(level: Level): Promise<void> {
     const { values } = this.context;
@@ -107,8 +109,10 @@ export class StartHookReplay {
   }
 
   /**
-   * Resolves to true if the start hooks have set a tenant. Resolves to false if they have changed no setting but might for the nested call,
-   * as in a job without a tenant. Resolves to undefined if the hooks must not run again.
+   * Examines what hooks such as `onBegin` have done at the transaction's start, to decide whether to run them again for a nested call:
+   * - true: they have set a tenant, and run again.
+   * - false: they have changed no setting, as in a job without a tenant. They run again, because the nested call may have one.
+   * - undefined: they must not run again.
    */
   private async setsTenant(): Promise<boolean | undefined> {
     const { context, link } = this;
@@ -118,7 +122,8 @@ export class StartHookReplay {
     for (const query of this.setters) {
       const [names, functions] = [await context.namesOf(query), functionsCalledBy(query[0])];
       const catalog = names.length === 0 && functions.length > 0 ? await context.askCatalog() : undefined;
-      // The hook has called a stored function that changes no setting. That function may write, so the hook must not run twice.
+      // The transaction's start hook has called a stored function for another purpose than to change a setting. That function may write
+      // rows, so the hook must not run a second time for a nested call.
       if (functions.some((name) => catalog?.has(name))) return undefined;
       for (const name of names) setsTenant ||= (await context.useOf(name)) !== undefined;
     }
@@ -127,8 +132,9 @@ export class StartHookReplay {
   }
 
   /**
-   * Keeps the settings of the hook's second run only if they name another tenant than its first run did. Otherwise they are dropped,
-   * because the calling method may have chosen a tenant with its own SQL since, and the nested call must keep that tenant.
+   * Called after a hook such as `onBegin` has run a second time, for a nested call. Keeps the settings of that run only if they name
+   * another tenant than the first run did, and resolves to whether they do. Otherwise the nested call keeps its caller's tenant, which the
+   * caller may have changed with its own SQL.
    */
   private async keepIfNew(level: Level): Promise<boolean> {
     const { values } = this.context;
@@ -140,8 +146,9 @@ export class StartHookReplay {
     await values.loadValues(level, tenants);
     const isNew = tenants.some((name) => {
       const [entry, before] = [own.get(name) ?? {}, lastHookEntry(around.get(name))];
-      // An empty tenant doesn't count as a new one, because a hook sets it when a callback has lost its async context. But it counts if the
-      // hook empties an on/off setting that was on, such as `app.bypass`.
+      // The hook's second run has chosen a new tenant if the value differs from that of its first run. An empty value doesn't count,
+      // because a hook sets that when a callback has lost its async context. The exception is an on/off setting such as `app.bypass`, where
+      // emptying it turns it off.
       return !hasSameValue(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();

@@ -266,13 +266,14 @@ function cronTickSource(scheduled: Method): TickSource {
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
     if (fired === undefined) return 'manual';
-    // `seen` has the firings that have led to a call, and any further call counts as manual. But a job that has missed its next scheduled
-    // time fires twice at once, with the same date. So add the date to `seen` only after both calls.
+    // Remembers this firing of the timer in `seen`, so that a further call without a new firing counts as a manual `fireOnTick()`. This is
+    // put off by a microtask, because a job that has missed a scheduled time fires twice at once, with the same date. Both of those calls
+    // are scheduled ones.
     queueMicrotask(() => seen.add(fired.firing));
     return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
-  // With `waitForCompletion`, a job that fires while its method still runs doesn't call the method again. Mark that firing as handled, or
-  // the next manual `fireOnTick()` would be mistaken for it, and treated as a scheduled call.
+  // Called when the job's method has ended. With `waitForCompletion`, the job's timer may have fired meanwhile without calling the method.
+  // Mark that firing as handled. Otherwise the next manual `fireOnTick()` would be mistaken for the call of that firing.
   const callEnded = (): void => {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);

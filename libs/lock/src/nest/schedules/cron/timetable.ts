@@ -46,8 +46,9 @@ export class IntervalTimetable implements Timetable {
   }
 
   /**
-   * For catching up a missed run: returns the current time slot of the interval, and not the missed one. The lock that marks an earlier
-   * slot as done may have expired, so that slot could run twice.
+   * The run to make up for, after runs of an `@Interval` job were missed. The run belongs to the current period, not to an earlier one.
+   * Each period has a lock that marks its run as done. An earlier period's lock may have expired, so the job could run twice for that
+   * period.
    */
   latest(first: Due, time: number): Due {
     return { ...this.dueAt(time), at: this.lastStep(first.at, time) };

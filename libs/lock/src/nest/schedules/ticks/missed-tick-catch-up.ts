@@ -105,9 +105,9 @@ export class TickReview {
     if (!record || !first || !timetable) return true;
     const now = Date.now();
     if (first.at > now) {
-      // The next run that the store expects is still in the future, so nothing was missed yet. But each process starts its own `@Interval`
-      // timer, and the process that was to fire then may be gone. If this process's timer fires only in a later period, check again once
-      // the expected run is due.
+      // The job's next run is not due yet, so nothing was missed. But with `@Interval`, each process has its own timer, and the process
+      // that should start that run may have died. This process's timer may fire only in a later period. In that case, look for a missed run
+      // again once the next run is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, MAX_TIMER_MS));
       return true;

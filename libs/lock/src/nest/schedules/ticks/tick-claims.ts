@@ -156,9 +156,9 @@ export async function claimTick({
   waitsForStore,
 }: ClaimRequest): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  // Normally a busy lock means that another server runs the job. But an attempt that got no response may have reached the store, and then
-  // keeps the lock busy for up to one `ttl`. After such an attempt, a busy lock is retried until this time. The value is undefined while
-  // the store is unavailable.
+  // The time until which a busy lock is tried again. Normally there is no retry, because a busy lock means that another server runs the
+  // job. But an attempt of this server that got no response may have taken the lock, which then stays busy for up to one `ttl`. That wait
+  // counts from the store's next response, so the value is undefined while the store is unavailable.
   let retryBusyUntil: number | undefined = -Infinity;
 
   for (;;) {

@@ -120,9 +120,11 @@ export class TickJob {
   }
 
   /**
-   * Whether the lock for each scheduled time uses the strategy of `@ExclusiveJob`, and not that of a second lock decorator below it on the
-   * same method. Normally the lowest decorator decides. `@ExclusiveJob` decides only if the lowest one locks within a single process, and
-   * `@ExclusiveJob` doesn't. All servers must choose alike, or each of them would run the job.
+   * Before each run, a job takes an extra lock for the scheduled time. If the method has a second lock decorator below `@ExclusiveJob`,
+   * that extra lock normally uses the strategy of the lowest decorator.
+   *
+   * This returns true if the strategy of `@ExclusiveJob` is used instead. That happens if only `@ExclusiveJob` locks across processes. All
+   * servers must choose the same strategy, or each of them would run the job.
    */
   private claimsByUpperLock(key: string): boolean {
     const {
@@ -245,17 +247,19 @@ export class TickJob {
     const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
     const options = resolveLockOptions(chosen.options, app.defaults);
     if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
-    // `catchUp` finds a missed run by the absence of the lock for its scheduled time, so a run without that lock would be repeated. Allow
-    // such a run while the store is down only if both lock decorators of the method have `whenUnavailable: 'run'`.
+    // With `whenUnavailable: 'run'`, the job runs while the store is down, so no lock marks its scheduled time as done. The option
+    // `catchUp` would later take that run for a missed one, and repeat it. So if the method has two lock decorators, both must allow such a
+    // run.
     return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
   }
 
   /**
-   * The keys from which the lock for one scheduled time gets its name. These are normally the job's own keys.
+   * Before each run, a job takes an extra lock for the scheduled time, so that only one server runs. This returns the keys that go into
+   * that lock's name, which are normally the job's own keys.
    *
-   * The keys may not be resolvable yet, because a decorator above the lock supplies the arguments, for example once for each tenant. The
-   * key's template is used then. If such a job has `holdAtLeast`, the result is empty, and no lock is taken for the scheduled time:
-   * `holdAtLeast` already keeps other servers out of each key, and the servers may have different tenants.
+   * The keys are unknown if a decorator above the lock supplies the method's arguments, for example once per tenant. Then the key's
+   * template is used. But if such a job has `holdAtLeast`, the result is empty, and no extra lock is taken. `holdAtLeast` already keeps
+   * other servers out of each key, and the servers may have different tenants.
    */
   private keysOfTick(args: readonly unknown[]): readonly string[] {
     const { instance, key, label, catchUp, jobLock } = this.method;
@@ -270,8 +274,8 @@ export class TickJob {
 
   private targetOf(typed: readonly string[]): Target | undefined {
     const { key: methodKey, options, jobLock } = this.method;
-    // The job's status record and its locks for scheduled times are stored under this key, so the key's form must not change between
-    // releases. The key is used as it was typed. It is normalized only if its template has a placeholder, and the decorator itself has
+    // Builds the key under which the store keeps the job's status and marks its scheduled runs as taken. The key's form must not change
+    // between releases. So the key stays as the user wrote it, unless its template has a placeholder and the decorator itself has
     // `normalize: true`.
     const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
     const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
@@ -398,9 +402,10 @@ export class TickJob {
   }
 
   /**
-   * Called when this process has won a scheduled run, but couldn't acquire the job's own key. Resolves to whether to try again, which it
-   * does if the store keeps the key closed for a grace period after a restart. For example, the key may live on a node of a Redis Cluster
-   * that has restarted, while the lock for the scheduled time lives on another node.
+   * Called when this server was chosen for a scheduled run, but couldn't lock the job's key. Resolves to whether to try again.
+   *
+   * A retry happens only if the store has just restarted, and grants no locks for a grace period. In a Redis Cluster, that may affect only
+   * the node with the job's key, and not the node that has chosen this server.
    */
   private async shouldRetryAcquire(
     lockError: unknown,
@@ -463,8 +468,8 @@ export class TickJob {
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
     const claiming = this.claim(target, tick);
-    // The process may have been suspended since it found the run missing. Meanwhile another server may have run the job, and its lock for
-    // that scheduled time may have expired. So run the job only if such a lock would still exist.
+    // A lock marks each scheduled time as taken, but that lock expires. This process may have been suspended for so long that another
+    // server has run the job, and that server's lock has expired. So getting the lock counts only while no earlier lock can have expired.
     const isOwn = claiming.then(
       (isGranted) => isGranted && isWithinClaimLifetime(tick),
       () => false,
