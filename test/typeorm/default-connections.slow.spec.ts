@@ -295,6 +295,9 @@ describeOnDatabases('checkouts that wait for one busy product', (bench) => {
     });
     expect(new Set(outcomes)).toEqual(new Set(['fine']));
     for (const locks of [here, elsewhere]) await many(6, (id) => locks.run(`stock:${id}`, nothing, LONG));
-    expect((await here.list()).locks.filter(({ waiting }) => waiting > 0)).toEqual([]);
+    // The other server reports its waiters only every two seconds.
+    await eventually('no call waits', async () =>
+      (await here.list()).locks.every(({ waiting }) => waiting === 0),
+    );
   });
 });

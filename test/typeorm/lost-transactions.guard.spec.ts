@@ -82,7 +82,7 @@ describeWithTwin('MariaDB', 'the error of a lost lock', (bench, isPostgres) => {
       return Promise.reject(new Error('sold out'));
     };
     await expect(transactional(fail)).rejects.toThrow('sold out');
-    await expect(write()).rejects.toThrow(/afterCommit\(\(\) => …\).*outsideLocks\(\)/);
+    await expect(write()).rejects.toThrow(/afterCommit\(\(\) => …\).*outsideLocks\(/);
   });
 
   if (isPostgres)
@@ -155,7 +155,7 @@ describeWithTwin('MariaDB', 'the error of a lost lock', (bench, isPostgres) => {
     };
     await expect(locks.run('note:1', work)).rejects.toThrow('declined');
     expect(warn).toHaveBeenCalledWith(
-      expect.stringMatching(/Send that work through the manager .*\w\. Its caller/),
+      expect.stringMatching(/Send that work through the manager .*\w\. The method then/),
     );
   });
 
