@@ -18,7 +18,11 @@ const ENHANCERS = ['__guards__', '__interceptors__', '__pipes__'];
 /** Nest's metadata of `@Controller()`, `@Get()` and `@Post()`. */
 const PATH = 'path';
 
-/** @throws {LockConfigurationError} a decorator can't work on the page. */
+/**
+ * Applies the user's decorators, such as `Roles('admin')`, to a controller of the dashboard and to all its handlers.
+ *
+ * @throws {LockConfigurationError} a decorator can't be applied there.
+ */
 export function decorate(controller: Type, decorators: readonly PageDecorator[]): void {
   if (decorators.length === 0) return;
   const handlers = copyHandlers(controller.prototype as object);

@@ -63,20 +63,21 @@ export interface ClusterSnapshot {
   readonly answered: ReadonlyMap<string, ListedProcess>;
   /** A text for the user that says which locks may be missing from the snapshot, and why. */
   readonly limitation?: string;
-  /** The part of `limitation` that says why this snapshot may have missed a stuck lock. */
+  /** A text for the user that says why this snapshot may have missed a stuck lock. The same text is also part of `limitation`. */
   readonly gap?: string;
   readonly templates: ReadonlyMap<string, TemplateStats>;
-  /** The keys that the request has selected, such as those that may be in trouble. With a search, these are the keys that match. */
+  /** All keys that fit the snapshot's filter, such as the keys that may be in trouble, or the keys that match a search. */
   readonly candidates: ReadonlySet<string>;
   /**
-   * The merged state of each requested lock, by key. It also includes the other locks that the holders wait for, or that the waiters hold.
+   * The state of each loaded lock, by key, merged from the reports of all processes and the store. Related locks are included, because they
+   * may explain a hang: for example, the lock that a holder is itself waiting for.
    */
   readonly views: ReadonlyMap<string, LockView>;
-  /** How many further keys the request has selected, whose details were not loaded into `views`. */
+  /** How many more keys fit the snapshot's filter than were loaded into `views`. */
   readonly more: number;
   /**
-   * The locks that have been held for over 30 seconds and are not in `views`, the oldest first. They have only the data that their holders'
-   * processes report.
+   * Further locks, not in `views`, that have been held for over 30 seconds, the oldest first. These items have only the holders, and no
+   * waiters or history.
    */
   readonly longHolds: readonly LockView[];
   readonly moreLongHolds: number;
@@ -101,8 +102,8 @@ export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
 /** The maximum number of keys that a snapshot looks up in the store in one batch. */
 const MAX_INSPECTED = 100;
 /**
- * Some keys may be stuck or free, and only a lookup in the store can tell. This is the maximum number of such keys whose details one
- * snapshot loads, in addition to the keys with the most serious trouble.
+ * The maximum number of doubtful keys whose details one snapshot loads, on top of the keys with the most serious trouble. A key is doubtful
+ * if the processes' reports don't show whether its lock is stuck or free, so that the store has to be asked.
  */
 const MAX_UNCLEAR = 40;
 /**
@@ -178,8 +179,8 @@ export async function takeSnapshot(
   // Ask for the locks that have been held for over 30 seconds. Request twice as many as will be shown, because some of them will be listed
   // among the locks in trouble instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
-  // Ask each process for more keys than will be shown. A process sends only a count for the keys beyond this limit, so a key that several
-  // processes use would be counted several times.
+  // How many keys each process may list in its response. This is more than the dashboard shows, so that totals are right. A process sends
+  // only a count for the keys that it doesn't list, and counts from several processes may include the same key twice.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
     ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SAMPLE_SUMMARY),
@@ -253,8 +254,8 @@ export async function takeSnapshot(
   await loadViews(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
   const related = relatedTo([...views.values()]).filter((each) => views.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
-  // The keys that calls wait or have waited for, although no process reports a holder. The store is asked about them, because a holder may
-  // hang in a process that sends no report. Most are simply free by now, as after a double click.
+  // Finds the keys that calls have waited for, but for which no process reports a holder. Such a lock is usually free by now. But its
+  // holder could also hang in a process that sends no reports, so these keys are looked up in the store below.
   const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
     (each) =>
       (unclear.has(each) || !views.has(each)) &&
@@ -268,14 +269,14 @@ export async function takeSnapshot(
   await loadViews([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
   const longHolds = [...oldestHolds].filter(([each]) => !views.has(each)).slice(0, oldest);
-  // The selected keys whose details were not loaded. The dashboard counts them as "more" held locks, so leave out the keys that were busy
-  // only for a moment, and are known to be fine.
+  // The keys that fit the filter, but whose details were not loaded. The dashboard shows their number as "more" locks. When listing
+  // trouble, don't count keys that were busy only for a moment and are known to be fine.
   const leftOut = [...candidates].filter(
     ([each, weight]) =>
       !views.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
-  // Each process lists its keys by urgency (`weight`), and sends only a count for those beyond the limit. So take the last key of each
-  // truncated list: if that key is urgent enough to be stuck, an unlisted key may be stuck too.
+  // Helps to decide whether a stuck lock may have been missed. Each process lists only its most urgent keys, and drops the rest. If even
+  // the last key of such a truncated list is urgent enough to be stuck, a dropped key may be stuck too.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
     onlyInspects || longHeld.size > 0 || [...views.values()].some((view) => longHoldOf(view) > 0);
@@ -364,8 +365,8 @@ function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<strin
 type HoldOfProcess = readonly [process: string, hold: LongHold];
 
 /**
- * Builds a `KeyReport` for a lock that a process has held for over 30 seconds. The report has only the current holder, and no history or
- * waiters.
+ * Converts a process's short note about a long-held lock to a full `KeyReport`, so that the lock can be shown like any other. The note has
+ * only the current holder, so the history and the waiters stay empty.
  */
 function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
   return [
@@ -405,7 +406,10 @@ function withDisplayNames(
   );
 }
 
-/** For each lock that a waiter holds, fills in how many calls wait for that lock. */
+/**
+ * A waiting call may already hold other locks, and so block further calls. For each of those other locks, this fills in how many calls wait
+ * for it.
+ */
 function withWaiterCounts(views: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
   const counted = (call: ListedWaiter): ListedWaiter => ({
     ...call,
@@ -423,8 +427,10 @@ async function awaitOrTimeOut<Result>(answer: Promise<Result>, timeout: number):
 }
 
 /**
- * Lists the held locks from the store, for a strategy whose processes can't query each other. Locks that only `holdAtLeast` keeps closed
- * are left out, because each scheduled run of a job leaves such a lock behind.
+ * Asks the store for its list of held locks. This is needed only if the strategy's processes can't query each other about their locks.
+ *
+ * A lock is left out if its call has ended, and only the option `holdAtLeast` still keeps it closed. Each scheduled run of a job leaves
+ * such a lock behind.
  *
  * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
  */
@@ -486,9 +492,11 @@ function missingLocksTextOf(
 }
 
 /**
- * Returns a warning if a lock has been held for over 30 seconds by a process that reports nothing, so that the lock may be stuck unnoticed.
- * Calls in the holder's own process wait in that process's memory, and are visible only if the process writes reports about them to the
- * store. An earlier release of the library writes no such reports.
+ * Returns a warning if a lock may be stuck unnoticed: it has been held for over 30 seconds, and the holder's process has not reported
+ * whether calls wait for it.
+ *
+ * Waiters in the holder's own process are not visible in the store, unless that process writes status reports there. A process with an
+ * earlier release of the library writes none.
  */
 function silentHolderTextOf(
   views: ReadonlyMap<string, LockView>,

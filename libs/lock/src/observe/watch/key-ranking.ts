@@ -10,13 +10,15 @@ import { MIN_STUCK_MS } from './model/trouble-ranking.js';
 
 export const LOST_WEIGHT = 1e9;
 /**
- * Keys are checked for trouble in the order of an urgency score, their weight. This is the lowest score of a key that a call waits for.
- * Each millisecond of waiting adds 1.
+ * The urgency score (weight) of a key at the moment when a call begins to wait for it. Each millisecond of waiting adds 1. Keys with higher
+ * scores are checked for trouble first.
  */
 export const WANTED_WEIGHT = 1;
 /**
- * The lowest urgency score (weight) at which a key may be stuck: the score of a lock that has been held for 30 seconds. Calls that wait to
- * become the leader give their key only this score, because they wait for days on purpose.
+ * The lowest urgency score (weight) that a stuck lock can have: the score of a lock that has been held for 30 seconds.
+ *
+ * In a leader election (`LockService.lead`), the other servers wait for days on purpose. Their waiting raises a key's score only to this
+ * value.
  */
 export const MAY_BE_STUCK_WEIGHT = weightOfHold(MIN_STUCK_MS);
 
@@ -47,8 +49,8 @@ export function candidatesOf(
 }
 
 /**
- * Returns the further keys that a process says it has held for over 30 seconds, beyond those that it reports in detail. The field's type is
- * checked, because a process with another release of the library may send something else.
+ * Reads `moreLongKeys` from a process's response: the keys that the process has held for over 30 seconds, but has listed only by name. The
+ * field's type is checked, because a process with another release of the library may send something else.
  */
 export function longKeysOf({ moreLongKeys }: Summary): readonly string[] {
   return matchesShape(moreLongKeys, ['']) ? moreLongKeys : [];

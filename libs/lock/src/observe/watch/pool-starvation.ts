@@ -11,7 +11,7 @@ import { MIN_CROWDED_MS } from './model/trouble-ranking.js';
  */
 export interface Starvation {
   readonly counts: StarvationCounts;
-  /** The keys that the slow calls hold or wait for, one key per connection. */
+  /** The keys that cause the shortage: each is held or awaited by a slow call that occupies one connection of the pool. */
   readonly causes: ReadonlyMap<string, 'held' | 'awaited'>;
   /** The keys whose calls wait for a connection. */
   readonly victims: ReadonlySet<string>;
@@ -59,8 +59,8 @@ function slowCallsOf(
     const { key } = keyRequest.event;
     const pooled: PooledStrategy = keyRequest.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
-    // When a waiter times out, the next waiter takes over its connection. That waiter is new, but the connection has been in use for long.
-    // So a waiter also counts as slow if another call for its key has recently given up.
+    // Decides whether this waiter's database connection has been occupied for long. When a waiter times out, the next waiter for the key
+    // takes over its connection. So even a new waiter counts as slow if another call for the key has recently given up.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
     if (!isSlow || causes.has(key) || counted.has(keyRequest.call) || !pooled.waitsWithConnection(key))

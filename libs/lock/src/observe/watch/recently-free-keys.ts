@@ -10,21 +10,24 @@ const MAX_DURATION_MS = 2_000;
 type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefined)[]>;
 
 /**
- * Caches the keys that can't be stuck, because the store has recently reported them as free, or with a new holder.
+ * Remembers which keys the store has recently reported as free or as newly taken, so that an open dashboard doesn't look them up every
+ * second.
  *
- * After a double click, one server may find a key busy while another server handles the first click. The first server can't tell that key
- * from one whose holder hangs, and only the store can. The store's response is cached until a holder could have become stuck, so that an
- * open dashboard doesn't query the store every second.
+ * When a call finds a key busy, its server can't tell whether the holder on another server has finished since, or hangs. Only a lookup in
+ * the store shows that. The result stays valid until a holder could have had the lock long enough to count as stuck.
  */
 export class RecentlyFreeKeys {
-  /** For each key, the time until which it can't be stuck, and so needs no new lookup in the store. */
+  /**
+   * For each key, the time until which its lock can't have been held long enough to count as stuck. The key needs no new lookup in the
+   * store before then.
+   */
   private readonly until = new Map<string, number>();
 
   /**
-   * Returns those of the keys that can't be stuck. Keys that are not cached are looked up in the store.
+   * Returns the keys whose locks are known not to be stuck. Keys that are not cached are looked up in the store.
    *
-   * @param tolerated - the lookups stop once more keys than this may be stuck, because the dashboard can't report "Nothing is stuck" then
-   *   anyway
+   * @param tolerated - how many possibly stuck keys may be found before the lookups stop. With more, the dashboard can't report "Nothing is
+   *   stuck" anyway.
    */
   async findAmong(
     keys: readonly string[],
@@ -50,8 +53,8 @@ export class RecentlyFreeKeys {
 }
 
 /**
- * The earliest time, in milliseconds from now, at which a lock could be stuck. It is 0 for a lock with waiters, which may be crowded
- * already.
+ * How many milliseconds remain until this lock could count as stuck, and so for how long the store's response can be cached. It is 0 for a
+ * lock with waiters, because a long queue can be trouble at once.
  */
 function timeUntilStuck(storeState: LockState | undefined): number {
   if (storeState === undefined || storeState.waiters.length > 0) return 0;

@@ -22,8 +22,8 @@ export type ListedJob = JobRecord | OwnJob;
 const MAX_SAME_RUN_MS = 10_000;
 
 /**
- * Adds the application's jobs that have no status record in the store, because their strategy keeps none, the table is missing, or the
- * store was emptied.
+ * Returns the jobs' status records from the store, plus the application's own jobs that have no record. A record is missing if the strategy
+ * keeps none, the table doesn't exist, or the store was emptied.
  */
 export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[]): readonly ListedJob[] {
   const hasRecord = ({ strategy, key, label, schedule }: OwnJob): boolean =>
@@ -125,11 +125,11 @@ function mergeWithRecord(
   const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
     (run) => run && holdOf(run, label, serverOf(run.server, snapshot, all)),
   );
-  // The dashboard draws a job with very many runs as a column chart, but only if `runs` is empty. So don't add the last run from the job's
-  // status record then, or a single bar would replace the chart.
+  // Whether the job ran too often to draw each run as a bar. `runs` is then left empty, which makes the dashboard draw a column chart.
+  // Adding the last run from the job's status record would replace that chart with a single bar.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
-  // A finished run without an `outcome` is known only to its process, and is not in the job's status record. Such a run may be later than
-  // the record's last run, so both are compared for `last`.
+  // The finished runs that a process remembers, but that were never written to the job's status record in the store. They have no
+  // `outcome`. One of them may be newer than the record's last run, and is then shown as the last run.
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
     ...row,

@@ -31,8 +31,8 @@ import {
  */
 const MIN_TROUBLE_MS = 4_000;
 /**
- * For how long a process goes on writing a report about a key to the store, after a call has found the key busy or has lost its lock. This
- * is short, because each write keeps a connection open, and so keeps a finished script alive.
+ * After a call has found a key busy or has lost its lock, its process keeps writing status reports about that key to the store for this
+ * long. The time is short, because the writes keep a connection open, which keeps a finished script from exiting.
  */
 const MAX_ENDED_MS = 15_000;
 /**
@@ -63,8 +63,8 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ keyRequest }: TrackedLock): string => keyRequest.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
-  // Limits the number of reported keys. The keys of leaders, and of calls that wait to become the leader, come last: they are held and
-  // awaited forever, and must not crowd out a stuck lock.
+  // Limits the number of reported keys, and puts `keys` first. The keys of leader elections (`LockService.lead`) are only in `all`, and so
+  // come last. They are held and awaited forever, and must not crowd out a stuck lock.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
     [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);
@@ -132,7 +132,10 @@ export function parseNotices(
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
 }
 
-/** Builds the response to a query for a process that can't be queried, from the reports that the process has written to the store. */
+/**
+ * Answers a query on behalf of another process that can't be queried directly. The data comes from the status reports (notices) that the
+ * process has written to the store.
+ */
 export function responseFromNotices(
   { keys, ...process }: KeysAnswer,
   question: Question,
@@ -151,8 +154,8 @@ export function responseFromNotices(
     age: 0,
     failures: 0,
     keys: weights.slice(0, question.limit),
-    // The process has only counted its further keys, and has not named them. So nobody can tell whether they match a search, and they count
-    // only if there is no search.
+    // The process's reports give only the number of the keys that didn't fit into them. Without their names, those keys can't be matched
+    // against a search, so they are counted only if there is no search.
     moreKeys: (question.search ?? '') === '' ? (process.unreportedHolds ?? 0) : 0,
     templates: [],
   };

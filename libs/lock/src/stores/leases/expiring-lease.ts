@@ -41,8 +41,8 @@ export abstract class ExpiringLease implements StrategyLease {
   }
 
   /**
-   * Makes the store keep the lock a little longer than this from now, because clocks differ and timers are late. Never
-   * shortens it, because a command can arrive late. Resolves to whether the store still had the lock for this lease.
+   * Makes the store keep the lock for `duration` milliseconds from now, plus a small margin for clock drift and late timers. It must never
+   * shorten the lease, because an old command can arrive late. Resolves to whether this lease still had the lock in the store.
    */
   protected abstract extendInStore(duration: number): Promise<boolean>;
 

@@ -12,8 +12,8 @@ import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
 /** How the calls of a strategy with leases wait. All durations are milliseconds. */
 export interface LeaseLockOptions {
   /**
-   * How long a waiter pauses between two tries, on average. Shorter: it gets the lock sooner after its release. Longer: less
-   * load on the store. Of all waiters of a process for one key, one tries.
+   * The average pause between a waiter's tries to take the lock. A shorter pause passes a released lock on sooner. A longer one puts less
+   * load on the store. If several calls of one process wait for the same key, only one of them polls the store.
    *
    * @defaultValue 50
    */
@@ -25,7 +25,7 @@ export interface LeaseLockOptions {
    */
   readonly timeout?: number;
   /**
-   * First segments of the keys that this strategy locks, if the application has several strategies.
+   * If the application has several strategies: the keys that this one locks, by their first segment. `['stock']` covers `stock:42`.
    *
    * @defaultValue none
    */
@@ -69,7 +69,11 @@ export function leaseLock(
   });
 }
 
-/** @throws {LockConfigurationError} an option has a wrong value. */
+/**
+ * Checks the options that `leaseLock()` and `sqlLock()` share, and fills in their defaults.
+ *
+ * @throws {LockConfigurationError} an option has a wrong value.
+ */
 export function leaseSettingsOf(where: string, given: Settings<LeaseLockOptions>): Required<LeaseSettings> {
   const options = parseSettings<LeaseLockOptions>(given, {
     retryDelay: 'duration',

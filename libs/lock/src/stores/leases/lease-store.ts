@@ -12,9 +12,12 @@ export interface StoredLease {
 export interface LeaseClaim extends StoredLease {
   /** How long the store must keep the lock. It includes a margin for clocks that differ in speed. */
   readonly duration: number;
-  /** How long the call has waited so far. Only a store that sets {@link LeaseStore.queues} needs this, `patience` and `wasRefused`. */
+  /**
+   * How many milliseconds the call has waited for the lock so far. This field, `patience` and `wasRefused` matter only to a store that
+   * serves the longest waiter first ({@link LeaseStore.queues}).
+   */
   readonly waited: number;
-  /** How much longer the call will wait. 0 at its last try. */
+  /** How many more milliseconds the call is willing to wait for the lock. It is 0 on the call's last try. */
   readonly patience: number;
   /** Whether the store has refused the call's previous try. */
   readonly wasRefused: boolean;
@@ -30,8 +33,11 @@ export interface LeaseAnswer {
   /** Whether the store keeps the lock for this call when it becomes free. The call then tries again sooner. */
   readonly isNext?: boolean;
   /**
-   * Present if the store refuses although no call may hold the lock: milliseconds within which that is decided. Even a
-   * non-waiting call tries again for that long, because "busy" would let all servers skip a job.
+   * Set this if the store refuses the lock although it may be free, for example because it is reserved for another waiter. The value is the
+   * number of milliseconds until that is settled.
+   *
+   * Even a call with `waitTime: 0` keeps trying for that long. If it failed as "busy" at once, all servers could skip a job that none of
+   * them runs.
    */
   readonly undecidedFor?: number;
 }
@@ -50,9 +56,12 @@ export interface LeaseAnswer {
 export interface LeaseStore {
   /** The name of the store in messages, such as `DynamoDB`. */
   readonly name?: string;
-  /** Whether `take` returns a token: a safe integer above those of all earlier holders of the key. */
+  /** Set this if `take` returns a fencing token: a safe integer that is higher than the tokens of all earlier holders of the key. */
   readonly fencing?: boolean;
-  /** Whether `take` keeps a free lock for the longest waiter. Otherwise a process that always has waiters pauses every second. */
+  /**
+   * Set this if `take` reserves a free lock for the call that has waited longest. Without it, a process that always has waiters leaves the
+   * lock free for a moment every second, so that other processes get a chance.
+   */
   readonly queues?: boolean;
 
   /** Gives the lock to the owner if it is free, or has expired. */
@@ -79,8 +88,8 @@ export interface LeaseStore {
    */
   forceRelease?(key: string, token?: number): Promise<boolean>;
   /**
-   * Frees the lock only if its holder has this token, and refuses that holder's renewals from then on. Resolves to whether it
-   * did. By this method a store declares that it checks tokens.
+   * Releases a lock by force, but only if its holder has this fencing token. The store must refuse that holder's renewals from then on.
+   * Resolves to whether the lock was released. Implementing this method tells the library that the store really checks tokens.
    */
   forceReleaseByToken?(key: string, token: number): Promise<boolean>;
 }

@@ -7,7 +7,10 @@ import type { StoreLease } from './store-lease.js';
  * object means that the polling call has given up or released the lock.
  */
 export interface PollResult {
-  /** When the polling call sent the request that failed or found the lock held. `Infinity` if the polling call got the lock itself. */
+  /**
+   * When the request for this result was sent to the store. It is `Infinity` if the request got the lock, so that every waiting call treats
+   * the result as up to date.
+   */
   readonly sentAt?: number;
   readonly holder?: string;
   /** Why the store gave no response. */

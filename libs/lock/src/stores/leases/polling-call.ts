@@ -24,8 +24,9 @@ const MIN_PAUSE_MS = 1;
 const FAILURE_PAUSE_MS = 100;
 
 /**
- * A call whose `waitTime` is over may still wait for the poll of another call in this process. If that poll fails after more than this
- * time, the waiting call fails with the same error. A poll of its own would take as long again on a store that doesn't respond.
+ * How long a failing store may delay a call whose `waitTime` is over. Such a call waits for one more poll, which another call of this
+ * process sends. If an older poll fails first, and this much time has passed, the call fails with that poll's error. A new poll would
+ * probably just take as long to fail.
  */
 const MAX_FRESH_WAIT_MS = 500;
 
@@ -105,11 +106,11 @@ export class PollingCall {
   }
 
   /**
-   * Decides how a call ends whose `waitTime` ran out while another call of this process was polling the store for the same key. The lock
-   * isn't necessarily busy, because the store may be down. So this waits for the result of a poll that is sent from now on, and throws
-   * "busy" or the store's failure.
+   * Decides whether a call that has timed out fails as "busy" or as "store unavailable". The call doesn't know, because it never polled the
+   * store: another call of this process was polling for the same key. So this waits for the result of that call's next poll, and throws the
+   * matching error.
    *
-   * It resolves instead if the other call has left, so that this call can poll the store itself.
+   * If the other call leaves meanwhile, this resolves instead, and the timed-out call polls the store itself.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;

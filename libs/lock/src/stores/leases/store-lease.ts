@@ -19,7 +19,11 @@ export class StoreLease extends ExpiringLease {
   /** The longest lease that was requested from the store, in milliseconds. A release that fails is repeated for up to this long. */
   private longest: number;
 
-  /** @param onEnd - called when the store has responded to the release, or has failed to */
+  /**
+   * Starts the lease for a lock that the store has just granted.
+   *
+   * @param onEnd - called when the release has finished, whether it succeeded or failed
+   */
   constructor(
     private readonly store: StoreAccess,
     request: LockRequest,

@@ -33,7 +33,11 @@ export class StoreAccess {
     return this.request(claim.key, () => this.store.take({ ...claim, duration: withMargin(claim.duration) }));
   }
 
-  /** @param onLoss - called with the reason if the store refuses the renewal and knows why, such as a forced release */
+  /**
+   * Renews a lease, and resolves to whether the call still had the lock.
+   *
+   * @param onLoss - called with the reason if the store refuses the renewal and knows why, such as a forced release
+   */
   async renew(lease: StoredLease, duration: number, onLoss?: (reason: string) => void): Promise<boolean> {
     try {
       return await this.request(lease.key, () => this.store.renew(lease, withMargin(duration)));
@@ -49,10 +53,10 @@ export class StoreAccess {
   }
 
   /**
-   * Releases a lock that has no holder any more, and repeats that in the background if it fails. Otherwise the lock would be
-   * busy until it expires.
+   * Releases a lock that no call uses any more. A failed release is retried in the background, because the lock would otherwise stay busy
+   * until it expires.
    *
-   * @param lasts - milliseconds for which the store may still keep the lock
+   * @param lasts - for how many more milliseconds the store may keep the lock. Retries stop after that.
    */
   abandon(lease: StoredLease, delay: number, lasts: number, pause = MIN_REPEAT_MS): Promise<void> {
     const began = performance.now();

@@ -77,8 +77,11 @@ function checkRedlock(): void {
 }
 
 /**
- * The Lua script that takes a lock on one Redis node. It runs through `extend()` of the package `redlock`, because `acquire()` picks a
- * random value for the key and hides it. With that, a second try would be blocked by the key that the first try has set.
+ * The Lua script that takes a lock on one Redis node. It also succeeds if the key already has this call's value, so that a retry isn't
+ * blocked by the first try.
+ *
+ * The package `redlock` runs the script through its `extend()`, which accepts our own value. Its `acquire()` would pick a new, hidden value
+ * for each try.
  *
  * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value now.
  */
@@ -190,8 +193,9 @@ export class Quorum {
   }
 
   /**
-   * @throws {LockConfigurationError} two nodes are the same server, one evicts keys, or most refuse a command that the lock needs.
-   * An unavailable node is no error.
+   * Connects to all Redis nodes at startup, and checks them. An unavailable node is no error.
+   *
+   * @throws {LockConfigurationError} two nodes are the same server, a node can evict keys, or too many nodes forbid a needed command.
    */
   async connect(): Promise<void> {
     const [ids, missing] = await this.evictions.holdWarnings(this.queryNodes());
@@ -206,7 +210,8 @@ export class Quorum {
   }
 
   /**
-   * Tries to take the key, so that it can be relied on for `duration` milliseconds from now. A take that fails is undone.
+   * Tries to take a lock on a majority of the Redis nodes, for `duration` milliseconds from now. If that fails, the key is released on the
+   * nodes that did set it.
    */
   async acquire(claim: RedlockClaim, duration: number): Promise<RedlockLock> {
     this.evictions.isInUse = true;
@@ -272,8 +277,8 @@ export class Quorum {
   }
 
   /**
-   * Reads the lock's key on all Redis nodes, and returns the value that a majority has. Unreachable nodes count as if they had that value.
-   * Returns undefined if the lock is free.
+   * Returns the value of the lock's key if a majority of the Redis nodes may have that value, or undefined if the lock is free. An
+   * unreachable node might have the value, so it counts towards the majority.
    */
   async read(key: string): Promise<string | undefined> {
     const values = await this.queryMajority(key, (client) => client.get(key));
@@ -304,9 +309,10 @@ export class Quorum {
   }
 
   /**
-   * After a failed try to take a lock, waits for a majority of connections, and resolves to whether to try once more. A second try is made
-   * if the connections were found dead, or if the event loop was blocked. After a block, ioredis' timeouts fire before it reads the replies
-   * of healthy nodes.
+   * Decides whether a failed try to take a lock is repeated. That is worthwhile in two cases, once a majority of the Redis nodes is
+   * connected again:
+   * - The try has found the connections dead.
+   * - The event loop was blocked. ioredis' timeouts then fire before it reads the replies, even those of healthy nodes.
    */
   private async awaitSecondTry(endsAt: number): Promise<boolean> {
     if (performance.now() < endsAt + MAX_TIMER_LAG_MS)

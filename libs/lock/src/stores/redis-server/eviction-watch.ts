@@ -57,8 +57,8 @@ export class EvictionWatch {
   }
 
   /**
-   * Suppresses the warning about a Redis eviction policy until `start` has settled. The startup throws the same text as an error: see
-   * {@link problem}.
+   * Suppresses the warning that Redis can evict locks until `start` has settled. During the startup, the same text is thrown as an error
+   * ({@link problem}), so the warning would only repeat it.
    */
   holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;

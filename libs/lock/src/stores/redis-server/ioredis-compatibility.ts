@@ -20,10 +20,11 @@ export function newRedis(options: RedisOptions): Redis {
 }
 
 /**
- * Checks that the installed ioredis supports sharded Pub/Sub. A client from a second copy of ioredis in `node_modules` passes unchecked,
- * because that copy's version can't be found from the client.
+ * Checks that the installed ioredis supports sharded Pub/Sub. An older one would mistake a sharded message for the reply to a command.
  *
- * @throws {LockConfigurationError} the client would take the message of a sharded channel for the reply to a command.
+ * A client from a second copy of ioredis in `node_modules` is not checked, because a client doesn't reveal its version.
+ *
+ * @throws {LockConfigurationError} the installed ioredis is too old.
  */
 export function checkShardedChannels(client: Redis): void {
   if (Command?.checkFlag?.('ENTER_SUBSCRIBER_MODE', 'ssubscribe') === false && client instanceof Client) {

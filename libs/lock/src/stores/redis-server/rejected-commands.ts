@@ -92,10 +92,11 @@ export function refusedIn(replies: Replies, reason: ReturnType<typeof refusedBy>
 }
 
 /**
- * Tries commands as a lock sends them: from a script, by its text and by its hash.
+ * Tests whether Redis allows these commands inside a Lua script, which is how locks send them. The test script is run with both EVAL and
+ * EVALSHA.
  *
- * @param key - one that no lock uses. Without it, only commands without keys can be tried.
- * @param channel - gets an empty message from the commands that publish.
+ * @param key - a test key that no lock uses. Without it, only commands that take no key can be tested.
+ * @param channel - the channel on which the publishing commands are tested, with an empty message
  */
 export async function tryCommands(
   socket: Redis,

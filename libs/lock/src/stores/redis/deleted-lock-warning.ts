@@ -1,11 +1,10 @@
 /**
- * Warns of held locks that another client has deleted from Redis. `LockCore` reports a lock that Redis has confirmed, and then no longer
- * has, on the same connection and before the lease is over. That rules out an expiry, a restart, a failover and a release that was sent
- * twice.
+ * Logs a warning if another client has deleted a held lock from Redis, for example with FLUSHDB.
  *
- * A forced release is left to rule out. It keeps the lock's counter of fencing tokens, and sends the holder a Pub/Sub message:
- * - If the counter is gone too, the lock was deleted.
- * - If a later call has raised the counter, the lock was deleted, unless that message arrives.
+ * `LockCore` reports each lock that vanishes before its lease is over, and without a reconnect in between. So the cause can't be an expiry,
+ * a restart, a failover or a resent release. It is either a deletion or a forced release, and this file tells the two apart:
+ * - A forced release keeps the lock's counter of fencing tokens. So if the counter is gone, the lock was deleted.
+ * - A later call may have created the counter again. Then the lock was deleted unless the Pub/Sub message of a forced release arrives.
  */
 import type { Logger } from '@nestjs/common';
 import { printable } from '../../contracts/keys/lock-key.js';

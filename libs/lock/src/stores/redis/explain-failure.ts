@@ -8,7 +8,10 @@ import {
   MissingRights,
 } from '../redis-server/rejected-commands.js';
 
-/** The advice for a failure of a Redis that was reached, so that address, password and TLS are known to be right. */
+/**
+ * The advice in the error message if Redis fails after it has worked. It doesn't suggest checking address, password or TLS, because those
+ * are known to be right.
+ */
 export const AWAIT_REDIS_ADVICE = 'Calls work again when Redis does.';
 
 /**
@@ -18,8 +21,9 @@ export function explainFailure(error: unknown): unknown {
   if (!(error instanceof LockUnavailableError) || error.cause === undefined) return error;
   const { key, strategy } = error;
   const cause = error.cause as Error;
-  // A lock in an unknown format gives a configuration error, not a `LockUnavailableError`. A newer version of this library may be holding
-  // the lock, and `whenUnavailable: 'run'` would run the method beside that holder.
+  // Reports a Redis value in an unknown format as a configuration error. A newer version of this library may have written it, and may be
+  // holding the lock. With a `LockUnavailableError`, the option `whenUnavailable: 'run'` would run the method without the lock, at the same
+  // time as that holder.
   if (/\b(LOCKFORMAT|WRONGTYPE)\b/.test(cause.message)) {
     return new LockConfigurationError(
       `The state of the lock "${key}" in Redis has an unknown format. A later release of nestjs-distributed-lock wrote it, or ` +

@@ -15,15 +15,16 @@ import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
 /**
- * How long a call with `waitTime: 0` waits for Redis' reply, including a second try on a new connection.
- * It is also how long a check that a lock is still held waits for a new connection, counted from the loss of the old one.
+ * The timeout for two waits that have no `waitTime` to limit them:
+ * - A call with `waitTime: 0` waits this long for Redis' reply, including a second try on a new connection.
+ * - `confirm()`, which checks that a lock is still held, waits for a reconnect until this long after the old connection broke.
  */
 const REPLY_TIMEOUT_MS = 1_000;
 
 /**
- * The interval at which a call checks for a late reply from Redis after its `waitTime` is over. A block of the event loop that is shorter
- * than this earns the call no extra time.
- * It is also the interval at which a check that a lock is still held looks for a new connection.
+ * The polling interval of two short waits:
+ * - A call whose `waitTime` was used up by a blocked event loop gets extra time for Redis' reply. A block shorter than this is ignored.
+ * - `confirm()`, which checks that a lock is still held, waits for a reconnect.
  */
 const REPLY_POLL_MS = 10;
 
@@ -120,9 +121,10 @@ export class RedisCall implements Caller, StrategyLease {
   /**
    * Sets the timer that ends the call's wait at `time`.
    *
-   * A blocked event loop can use up the `waitTime` before a healthy Redis could reply. If the call then failed as unavailable,
-   * `whenUnavailable: 'run'` would run its method beside a holder. So a call without a reply gets the blocked time added, once. For the
-   * same reason, a call that has spent most of its `waitTime` elsewhere, as on earlier keys, gets at least {@link MIN_RESPONSE_TIME_MS}.
+   * A call that has no reply from Redis by then fails as "unavailable", and the option `whenUnavailable: 'run'` would run its method
+   * without the lock. That must not happen while Redis is healthy, so the call gets extra time in two cases:
+   * - The event loop was blocked. The blocked time is added, once.
+   * - The call has spent most of its `waitTime` elsewhere, as on its earlier keys. It gets at least {@link MIN_RESPONSE_TIME_MS}.
    *
    * @param replyBy - the end of that extra time
    */
@@ -149,9 +151,11 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * Whether this process must restore the lock's `holdAtLeast` if Redis loses data, even when it has very many locks. That is so for a
-   * scheduled job's own key, and for the key that marks one scheduled run as taken (`@tick:`), because the job would otherwise run twice.
-   * `@tick:` is searched anywhere in the key, because a wrapper of the strategy may add a prefix.
+   * Whether this lock stays in memory until its `holdAtLeast` is over, even if the process has very many locks. Only then can it be
+   * restored if Redis loses data.
+   *
+   * The locks of scheduled jobs need that, or a job could run twice. They are the job's own key, and the key with `@tick:` that marks one
+   * scheduled run as taken. `@tick:` may stand anywhere in the key, because a wrapper of the strategy may add a prefix.
    */
   get isAlwaysRestored(): boolean {
     return this.request.isFixedJobKey === true || this.key.includes('@tick:');
@@ -255,8 +259,8 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * The time until which `confirm()` waits for a new Redis connection. It counts from the loss of the old connection, so that many checks
-   * in a row don't each wait the full time. It is in the past unless a connection is being replaced.
+   * The time until which `confirm()` waits for Redis to be reconnected. It counts from when the connection broke, so that repeated calls of
+   * `confirm()` don't each wait the full time. It is -Infinity if no reconnect is under way.
    */
   private get connectionDeadline(): number {
     return (this.route.server?.reconnectingSince ?? -Infinity) + REPLY_TIMEOUT_MS;

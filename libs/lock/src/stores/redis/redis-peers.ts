@@ -19,21 +19,25 @@ const RELEASE_QUESTION = /^release (\d+) (.*)$/s;
 
 interface Inquiry {
   readonly answers: Map<string, string>;
-  /** How many processes can answer. Infinity until Redis reports how many listen. */
+  /**
+   * How many processes have received the Pub/Sub query, and so how many answers to wait for. Infinity until Redis has reported that number.
+   */
   expected: number;
   readonly isComplete: () => boolean;
   readonly end: (failure?: Error) => void;
 }
 
 /**
- * Lets processes ask each other. All processes with the same database and prefix subscribe to one channel for questions,
- * which has the database in its name, because channels belong to all databases. The process that asks gets the answers on
- * a channel of its own. On a Cluster, both are in one slot.
+ * Lets the processes that share a Redis query each other over Pub/Sub, for example about the locks that they hold.
  *
- * - question: `asker number text`
- * - answer: `process number text`
+ * All processes with the same database and prefix subscribe to one channel for questions. Its name includes the database, because Redis
+ * shares channels across databases. Each process gets the answers to its own questions on a second channel. On a Cluster, both channels are
+ * in one slot. The messages are:
+ * - a question: `<asking process> <question number> <text>`
+ * - an answer: `<answering process> <question number> <text>`
  *
- * The text `release token key` takes a lock from the call with this token. Its process answers `true`, and others `false`.
+ * The question `release <token> <key>` takes a lock from the call with that fencing token. That call's process answers `true`, and the
+ * others `false`.
  */
 export class RedisPeers implements LockPeers {
   readonly name: string;

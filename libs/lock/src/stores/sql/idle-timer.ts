@@ -8,8 +8,10 @@ export class IdleTimer {
   private isStopped = false;
 
   /**
-   * @param delay - milliseconds without a use, or Infinity
-   * @param onIdle - gets a function that tells whether there has still been no use
+   * Creates a timer that calls `onIdle` once the store has been unused for `delay`.
+   *
+   * @param delay - in milliseconds. With Infinity, `onIdle` is never called.
+   * @param onIdle - gets a function with which it can check later that the store is still unused
    */
   constructor(
     private readonly delay: number,

@@ -11,8 +11,8 @@ const PURGE_INTERVAL_MS = 60_000;
 const ROWS_PER_STEP = 500;
 
 /**
- * How many rows the cleanup scans for each lock that this process has taken since the last cleanup. With 4, at most about a quarter of the
- * table's rows are overdue for deletion.
+ * Makes the cleanup of the lease table keep pace with new rows: for each lock that this process takes, the next cleanup scans this many
+ * rows. With 4, at most about a quarter of the table's rows are overdue for deletion.
  */
 const ROWS_PER_TAKE = 4;
 
@@ -79,8 +79,8 @@ export class LeasePurge {
    * the next cleanup finds the same rows.
    */
   private async run(table: LeaseTable, maxSteps: number): Promise<void> {
-    // The least number of pages to scan grows with the number of locks taken. It starts at two, because the first page may begin at the end
-    // of the table, and be almost empty.
+    // How many pages of the table this cleanup scans at least. The more locks were taken since the last cleanup, the more pages. Two are
+    // added, because the scan may start near the end of the table, where the first page is almost empty.
     const minSteps = 2 + (this.takes * ROWS_PER_TAKE) / ROWS_PER_STEP;
     this.takes = 0;
     let ends = 0;

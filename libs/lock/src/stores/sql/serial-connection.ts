@@ -74,8 +74,9 @@ export class SerialConnection {
   ): (item: Item) => Promise<Result> {
     let open: Batch<Item, Result> | undefined;
     return async (item) => {
-      // An item joins the waiting batch only if no login has begun since the batch was queued. If that login fails, the batch fails with
-      // it, but a later item must get a try of its own.
+      // Adds the item to the batch that is waiting for the connection, unless a login to the database has begun since that batch was
+      // queued. If that login fails, the whole batch fails. An item that arrives later deserves a new login attempt, so it starts a new
+      // batch.
       if (open?.loginAt === this.loginAt && open.items.length < MAX_BATCH) {
         open.items.push(item);
         return (await open.done)(item);
@@ -123,9 +124,11 @@ export class SerialConnection {
   }
 
   /**
-   * After the connection has failed, rejects the queued work with the same error, because each piece would otherwise wait for a timeout of
-   * its own. Work that was queued after the last login began stays, since the server may be back by then, unless that work has already
-   * waited half a `timeout`.
+   * After the connection has failed, rejects the queued work with the same error. Otherwise each piece of work would wait for a timeout of
+   * its own.
+   *
+   * Recent work stays queued, because the server may be back when its turn comes. Work is recent if it was queued after the last login
+   * began, and less than half a `timeout` ago.
    */
   private shareFailure(error: unknown): void {
     const until = Math.max(this.loginAt, performance.now() - this.timeout / 2);

@@ -24,7 +24,7 @@ const MAX_IDLE_MS = 5_000;
 /** The least time between two deletions of expired job records by one process. */
 const PURGE_INTERVAL_MS = 3_600_000;
 
-/** All durations are milliseconds. */
+/** The options of `sqlLock()` that the store for job records needs. All durations are milliseconds. */
 interface JobSettings extends TableSettings {
   readonly timeout: number;
   readonly idleTimeout: number;
@@ -106,7 +106,11 @@ export class SqlJobStore implements JobStore {
     });
   }
 
-  /** @param whenMissing - runs in place of `work` if the table of job records is missing and the option `createTable` is on */
+  /**
+   * Runs work on the table of job records, through the connection for job records.
+   *
+   * @param whenMissing - runs in place of `work` if the table is missing and the option `createTable` is on
+   */
   private async withTable<T>(work: Work<T>, whenMissing: Work<T>): Promise<T> {
     const { strategy, timeout } = this.settings;
     const askedAt = performance.now();

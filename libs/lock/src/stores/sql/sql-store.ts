@@ -96,8 +96,8 @@ export class SqlStore implements AdvisingStore {
   private readonly idle: IdleTimer;
   private ready: Ready | undefined;
   /**
-   * Finds or creates the lease table. It runs in the connection's queue instead of being one cached promise, so that an operation never
-   * fails with the error of a setup that began before it.
+   * Finds or creates the lease table. Each setup is queued on the connection, and is not shared as one cached promise. So if a setup fails,
+   * an operation that arrived while it was running gets a new try, and not the old error.
    */
   private readonly findTable: (_: void) => Promise<Ready>;
 
@@ -175,9 +175,9 @@ export class SqlStore implements AdvisingStore {
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
-      // The lock is free, but may be reserved for a waiter that has waited longer. That doesn't count as busy, so even a call with
-      // `waitTime: 0` keeps trying until the other waiter takes the lock or its reservation expires. If that waiter has stopped polling,
-      // this takes about half a second with the default `retryDelay`.
+      // The lock is free, but may be reserved for a call that has waited longer. `undecidedFor` makes this call keep trying, even with
+      // `waitTime: 0`, until the other call takes the lock or its reservation expires. If the other call has died, that takes about half a
+      // second with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }
@@ -255,7 +255,11 @@ export class SqlStore implements AdvisingStore {
     return Promise.resolve();
   }
 
-  /** @throws {LockUnavailableError} the database can't be reached. */
+  /**
+   * Reads the rows in which processes report their long-held or long-awaited locks (notices), for the dashboard and the CLI.
+   *
+   * @throws {LockUnavailableError} the database can't be reached.
+   */
   private async readNotices(statement: (table: LeaseTable) => string): Promise<SqlResult> {
     try {
       // Reads on the main connection, as `list` does. Opening the connection for renewals just for this read could use up the database's

@@ -41,8 +41,8 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
     throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
-  // This advice to choose another schema is added only if the table is missing. If the table exists, other servers may have their locks in
-  // it, and a server with another schema would not exclude them.
+  // An extra hint for the error about a missing table: the table may belong in another schema. The hint would be dangerous if the table
+  // exists. Other servers may have their locks in it, and a server that switched to another schema would not exclude them.
   const elsewhere =
     settings.schema === undefined && driver.id === 'postgres'
       ? ' If it belongs in another schema, give sqlLock() the option schema on all servers.'

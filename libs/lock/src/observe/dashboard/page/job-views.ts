@@ -36,7 +36,11 @@ export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResu
   </h2>`;
 }
 
-/** @param name - the link to the job's page */
+/**
+ * Renders a job's row in the overview: its name, a timeline of its runs, its last result, and when it is due next.
+ *
+ * @param name - the link to the job's page
+ */
 export function jobRow(job: JobRow, name: TemplateResult, now: number): TemplateResult {
   const { runs, elsewhere = [], failures = [], schedule } = job;
   const drawing =
@@ -148,8 +152,8 @@ function detailsOf(job: JobRow, now: number): readonly (readonly [name: string, 
 }
 
 /**
- * When this server skipped the job because another server ran it. Undefined if the page knows more about the last run, such as its outcome,
- * and so shows that instead.
+ * How many milliseconds ago this server last skipped the job because another server was running it. The page shows that time as the job's
+ * last run. Undefined if the page has better data about the last run, such as its outcome.
  */
 function skippedAt({ last, elsewhere = [], record }: JobRow): number | undefined {
   const skipped = elsewhere.at(-1);

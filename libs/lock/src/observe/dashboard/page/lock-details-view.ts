@@ -69,8 +69,8 @@ export function lockIntroduction(
 ): TemplateResult {
   const { lane, jobs = [], store } = details;
   const [holder] = lane.holders;
-  // After a release, the server may still report the old holder, if that call's process is dead or can't be queried. So once the visitor
-  // has released, offer the button again only for another holder that is stuck.
+  // Decides whether to show the release button. After the visitor has released the lock, the data may still name the old holder, for
+  // example if its process is dead. So the button comes back only if a different call holds the lock, and is stuck too.
   const mayRelease =
     details.mayRelease &&
     (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
@@ -117,8 +117,8 @@ function holderSentence({ trouble, holders, holds, usualHold }: LockRow): Templa
   const others =
     holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
   /**
-   * Whether the timeline below has a row for the holder. That row shows whether the holder's process is alive, so the sentence repeats it
-   * only on phones, where the row has no room for it.
+   * Whether the page's timeline has a row for the holder. That row already shows whether the holder's process is alive. The sentence built
+   * below then repeats this only on phones, where the row is too narrow to show it.
    */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;

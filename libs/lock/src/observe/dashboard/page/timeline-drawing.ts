@@ -131,7 +131,7 @@ export function bar({ from, to }: Span, options: BarOptions): SVGTemplateResult 
   return svg`<rect class="${options.class} ${width < 0.5 ? 'thin' : ''}" fill=${fill} x="${left}%" y=${options.top} width="${width}%" height=${options.height} rx=${options.height < 20 ? 2 : 3}></rect>`;
 }
 
-/** Formats a waiting time. A wait of 0 stands for another server's call, whose waiting time is unknown, so nothing is shown. */
+/** Formats how long a call has waited. Shows nothing for 0, which is the placeholder for an unknown time of a call on another server. */
 export function waitOf(waited = 0): string | typeof nothing {
   return waited === 0 ? nothing : duration(waited);
 }

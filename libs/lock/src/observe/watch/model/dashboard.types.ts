@@ -26,8 +26,8 @@ export interface Overview {
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
   /**
-   * How much this server can see of other servers' locks, with the most limited of the strategies. Absent if, with every strategy, all
-   * servers can query each other.
+   * Set if this server can't see all locks of the other servers, and says how much it does see. With several strategies, this is the value
+   * of the most limited one.
    */
   readonly coverage?: Coverage;
   /** The name of a store that doesn't respond. */
@@ -41,8 +41,8 @@ export interface Overview {
   /** How many more locks are in trouble. */
   readonly moreTroubled: number;
   /**
-   * Other locks that are held now, at most 20. If processes can query each other, the list has only the oldest of the locks that have been
-   * held for over 30 seconds.
+   * Locks that are held now and are not in trouble, at most 20. If the servers can query each other, a lock is listed only once it has been
+   * held for over 30 seconds, the oldest first.
    */
   readonly held?: readonly LockRow[];
   readonly moreHeld?: number;
@@ -87,7 +87,10 @@ export interface LockRow extends Omit<ListedLock, 'waiters'> {
    */
   readonly holds: readonly Hold[];
   readonly activity: Activity;
-  /** Whether only the store knows the holder, and no process has reported it. That happens only if processes can't query each other. */
+  /**
+   * True if the store names a holder, but the holder's process has sent no details about the call. That happens only with a strategy whose
+   * processes can't query each other.
+   */
   readonly isUnreported?: boolean;
   /** How many calls found the lock busy, and failed or were skipped. */
   readonly turnedAway: number;
@@ -173,7 +176,9 @@ export interface JobRow {
   /** For each run that failed or was interrupted, how many milliseconds ago it ended. */
   readonly failures?: readonly number[];
   readonly trouble?: JobTrouble;
-  /** The run that has failed or was interrupted, if that is the job's `trouble`. `last` may be a later run that still goes on. */
+  /**
+   * The run that put the job in trouble, because it failed or was interrupted. This can differ from `last` if a newer run is in progress.
+   */
   readonly failedRun?: Hold;
   /** Present if the store has a record of the job. */
   readonly record?: {
@@ -196,7 +201,10 @@ export interface LockDetails {
   readonly limitation?: string;
   readonly coverage?: Coverage;
   readonly lane: LockRow;
-  /** True if `lane` has no holder, but the store can't be queried, so that another server may still hold the lock. */
+  /**
+   * True if it is unknown whether the lock is free: no holder was reported, but the store can't be asked whether another server holds the
+   * lock.
+   */
   readonly mayBeHeld?: boolean;
   /** The jobs that take this lock. */
   readonly jobs?: readonly JobRow[];

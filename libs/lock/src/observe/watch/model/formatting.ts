@@ -143,8 +143,8 @@ export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined 
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = lockHeadlineOf(worst);
   const calls = waitingBehind(worst, locks);
-  // A stuck lock may also use up the connection pool. If calls wait for the lock, and no call has lacked a connection yet, the headline is
-  // about the waiting calls and not about the pool.
+  // Chooses between two headlines for a stuck lock that also uses up the database connection pool. If calls are waiting for the lock, and
+  // the full pool has not affected any call yet, the headline is about the waiting calls.
   const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
   const starvation =
     worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);
@@ -171,7 +171,10 @@ export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined 
   return { mood, answer: `${answer}.`, rest: rest[worst.trouble] };
 }
 
-/** The headline for a process whose connection pool is used up by slow calls. Undefined unless a call of this lock is among those calls. */
+/**
+ * The headline that says that slow locked calls use up a server's database connection pool. Undefined if this lock is not one of the
+ * causes.
+ */
 export function starvationText(
   lock: Lock,
   locks: readonly Lock[] = [lock],
@@ -301,8 +304,8 @@ function waitsText(overview: Locks): string {
       ? 'The connected servers have not used a lock yet.'
       : 'This server has not used a lock yet.';
   if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
-  // `longestWait` misses the calls of servers that can't be queried. So count the waiters of the held locks before saying that no call
-  // waits.
+  // Before saying that no call waits, count the waiters of the held locks too. `longestWait` alone would miss calls on servers that can't
+  // be queried.
   const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
   if (calls === 0) return `No call waits${scopeText(coverage)}.`;
   return `${waitingText(calls, coverage !== undefined)}.`;
@@ -339,7 +342,7 @@ interface Caller {
   readonly process?: ListedProcess;
 }
 
-/** How many calls may hold a lock together with this one. Empty for an ordinary call. */
+/** Describes how many calls may hold the lock at once, such as "3 calls" for `limit: 3`. Empty for an exclusive lock. */
 export function limitText({ limit, shared = false }: Pick<LockHolder, 'limit' | 'shared'>): string {
   if (shared) return 'any number of shared calls';
   return limit === undefined ? '' : `${limit} calls`;

@@ -30,8 +30,8 @@ export function keyMatcher(search: string): (key: string) => boolean {
   const stored = storedKey(text)
     .toLowerCase()
     .replace(/[^\w]/g, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, '0')}`);
-  // Search for the normalized spelling too, in which numbers have no leading zeros. There a number must match as a whole: a search for
-  // `042` finds the key with 42, but not the key with 142.
+  // The library normalizes keys, so `042` is stored as `42`. This pattern finds the normalized search text. It matches only whole numbers,
+  // so that a search for `042` doesn't find `142`.
   const respelled = new RegExp(`(?!(?<=\\d)\\d)${stored}(?!(?<=\\d)\\d)`);
   return (key) =>
     key.toLowerCase().includes(typed) ||
@@ -52,8 +52,8 @@ export function typedKeys(text: string): readonly string[] {
 }
 
 /**
- * Like {@link typedKeys}, plus two guesses at what the user meant: the text in lower case, and the text with everything after the first
- * colon escaped as one value.
+ * Guesses which stored keys a search text may stand for, so that they can be looked up directly. It tries the text as typed and normalized
+ * ({@link typedKeys}), in lower case, and with everything after the first colon escaped as a single value.
  */
 export function likelyKeys(text: string): readonly string[] {
   const [name = '', ...values] = text.trim().split(':');

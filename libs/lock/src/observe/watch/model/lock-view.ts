@@ -10,7 +10,8 @@ import type { KeyReport, AgedCall, Steps, TemplateSummary } from './peer-protoco
 import { serverOf } from './formatting.js';
 
 /**
- * One lock, as all processes and the store report it. The fields beyond `LockRow` stay on the server, which needs them to detect trouble.
+ * The full state of one lock, merged from the reports of all processes and the store. The browser gets only the fields of `LockRow`. The
+ * server uses the other fields to detect trouble.
  */
 export interface LockView extends LockRow {
   /** All reported past periods in which the lock was held. Unlike `holds`, this list is filled even if there are too many to draw. */
@@ -39,7 +40,7 @@ export interface LockView extends LockRow {
   readonly isLed?: boolean;
   /** Whether a holder has recently lost the lock, or is still running after losing it. */
   readonly isLost: boolean;
-  /** Whether the processes have sent only short reports about this lock, which have only enough data to rank and count the lock. */
+  /** True if only enough data was loaded to rank and count this lock, and not enough to show its details. */
   readonly isBrief?: boolean;
   readonly siblings: readonly Sibling[];
 }
@@ -55,10 +56,11 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   readonly usualWait?: number;
   readonly usualHold?: number;
   /**
-   * For how many milliseconds a lock of this key template is normally held. A holder that takes much longer counts as stuck.
+   * For how many milliseconds a lock of this key template, such as `stock:<id>`, is normally held. A holder that takes much longer counts
+   * as stuck.
    *
-   * This is the 99th percentile of the holding times, without the single longest one. With fewer than a hundred samples, the percentile
-   * would be that longest time, so one slow call would hide the next hang. For a job the longest run is kept, because a job has few runs.
+   * This is the 99th percentile of the holding times. The longest time is dropped first, so that with few samples one slow call can't
+   * become the norm and hide the next hang. For a job nothing is dropped, because a job has few runs.
    */
   readonly normalHold?: number;
 }
@@ -80,15 +82,14 @@ interface LockViewParts {
 }
 
 /**
- * The time over which the number of locks per second is averaged. The history counts in intervals of ten seconds (`STEP`). The last four
- * are used, and the newest of them is on average half over.
+ * The period over which the number of locks per second is averaged. It is the last four ten-second intervals (`STEP`) of the history. The
+ * newest interval is still running, so it counts as half.
  */
 const RATE_WINDOW_MS = 3.5 * STEP;
 /** A lock counts as having a queue once a call has waited this long. A shorter wait only means that two calls happened to overlap. */
 const MIN_QUEUE_MS = 100;
 /**
- * A queue counts as stalled when the current holder has had the lock twice as long as the earlier holders did on average. That threshold is
- * kept within these limits.
+ * The bounds of the time after which a lock's queue counts as stalled. That time is twice the average holding time of the earlier holders.
  */
 const MIN_STANDSTILL_MS = 1_000;
 const MAX_STANDSTILL_MS = 10_000;
@@ -184,7 +185,10 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
   return [...new Set(keys)].sort();
 }
 
-/** Whether a leader holds the lock. If the holder's process can't be queried, waiting candidates for the leadership are the only sign. */
+/**
+ * Whether this lock is used for a leader election (`LockService.lead`), and so is held for long on purpose. If nothing is known about the
+ * holder, the waiters tell: they are then candidates for the leadership.
+ */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
   return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER_LABEL);
@@ -219,9 +223,9 @@ function lostByOf({ processes, reports }: LockViewParts): LockView['lostBy'] {
 }
 
 /**
- * Drops waiters that have stopped waiting. With some strategies, processes write reports about their waiters to the store (notices), and
- * such a report outlives its calls by a few seconds. If a store that can list its locks has neither a holder nor a waiter for the key, the
- * reported calls must have ended.
+ * Removes outdated waiters from a lock's data. With some strategies, each process writes status reports (notices) to the store, and a
+ * report stays there for a few seconds after its calls have ended. If the store itself says that the lock has no holder and no waiter, the
+ * waiters in those reports are gone.
  */
 function withoutEndedWaits(parts: LockViewParts): LockViewParts {
   const { storeListsLocks, storeState } = parts;
@@ -245,9 +249,9 @@ function holdersOf({
   );
   const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
-      // Drop holders that have lost the lock. Also, a report that a process has written to the store (`isNotice`) is some seconds old, so
-      // its holder may have ended. Keep such a holder only if it has the highest fencing token, and the store doesn't say that the lock is
-      // free.
+      // Keeps only the calls that still hold the lock. A holder from a stored status report (`isNotice`) may have ended, because such a
+      // report is some seconds old. That holder is kept only if no later holder (with a higher fencing token) is known, and the store
+      // doesn't say that the lock is free.
       .filter(
         ({ isLost, token }) =>
           !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
@@ -269,8 +273,8 @@ function holdersOf({
       return { label: HELD_AT_LEAST, process: UNNAMED, remaining: storeHolder.remaining };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
-    // If the holder's name has no process in it, no call holds the lock. The store merely keeps the lock closed, for `holdAtLeast` or for a
-    // grace period after a restart. Show the store's text as the label then.
+    // The store may name no process, but a reason why the lock stays closed without a holder: the option `holdAtLeast`, or a recent restart
+    // of the store. That reason is then shown as the label.
     const label = process === undefined ? name : undefined;
     return { ...storeHolder, label, process: process ?? UNNAMED, held };
   });
@@ -291,11 +295,12 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entries = storeState?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
-    // Count the waiters that processes have reported, so that they aren't added again from the store's list, where this process's calls
-    // come last. Use `waiting`, because a report names at most a hundred of its waiters.
+    // A waiter can appear both in its process's report and in the store's list. This many items are cut from the end of the store's list,
+    // where the reported waiters are, so that none is shown twice. The count `waiting` is used, because a report lists at most a hundred
+    // waiters.
     const own = sum([...reports.values()].map(({ waiting }) => waiting));
-    // The reports that processes write to the store are some seconds old, and can count more waiters than the store has now. Even then,
-    // show the store's first waiter if its process has reported none.
+    // Makes sure that the store's first waiter is shown if its process has reported no waiter. Outdated reports can count too many waiters,
+    // and the `slice` below would then cut that waiter off.
     const first = processOf(entries.at(0) ?? '', false);
     const isMissing = first !== undefined && !here.some(({ process }) => isSameProcess(process, first));
     const others = entries.slice(0, Math.max(Number(isMissing), entries.length - own)).map((name) => {
@@ -309,8 +314,8 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
     });
     return [...here, ...others];
   }
-  // Parse the store's queue, which lists a waiter as `a call of process …`. With the option `bypass` of `redisLock()`, one item `calls of
-  // process …` stands for all waiting calls of that process.
+  // Parses the store's list of waiters. An item is normally `a call of process …`. If `redisLock()` lets all waiting calls of a process
+  // share one place in the queue (its option `bypass`), the item is `calls of process …`.
   const queue = entries.map((entry) => ({
     name: entry.slice(entry.indexOf('process ')),
     isOne: !entry.startsWith('calls'),
@@ -318,8 +323,8 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entriesOf = new Map<string, number>();
   for (const { name, isOne } of queue)
     entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
-  // If a process has more waiting calls than places in the store's queue, the store has already granted the lock to that process for the
-  // extra calls. So those calls come first.
+  // Finds the waiting calls that are no longer in the store's queue. Redis can grant a lock to several calls of one process at once, which
+  // then take turns. Those calls are next, so they are listed first.
   const granted = [...calls].flatMap(([name, waiting]) => {
     return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
   });
@@ -420,9 +425,10 @@ export function rateOf({ taken }: Steps): number {
 }
 
 /**
- * How many calls per second have got the lock while the oldest waiter has been waiting. The ordinary average over 35 seconds would include
- * the idle time before a burst, and be too low. Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the
- * history no longer has the calls of that time.
+ * How fast a lock's queue is moving: the calls per second that have got the lock since the oldest waiter arrived. The usual average over 35
+ * seconds would be too low, because it includes the idle time before a burst.
+ *
+ * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the history doesn't reach back far enough.
  */
 function queueRateOf(
   past: readonly Hold[],
@@ -432,7 +438,8 @@ function queueRateOf(
 ): number | undefined {
   if (longestWait < MIN_QUEUE_MS) return undefined;
   const served = past.filter(({ to }) => to <= Math.min(longestWait, RATE_WINDOW_MS));
-  // If the store doesn't know when the holder got the lock, assume that it was at the last known release.
+  // How many milliseconds ago the lock was last released. This stands in for the current holder's holding time if the store doesn't know
+  // that time.
   const released = served.length === 0 ? 0 : Math.min(...served.map(({ to }) => to));
   const standstill = holders.length === 0 ? 0 : Math.min(...holders.map(({ held = released }) => held));
   const average = sum(served.map(({ from, to }) => from - to)) / Math.max(1, served.length);

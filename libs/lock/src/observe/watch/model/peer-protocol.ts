@@ -20,13 +20,13 @@ export interface SummaryQuestion {
   readonly search?: string;
   readonly limit: number;
   /**
-   * If `which` is `troubled`: whether to also report the locks that have been held for over a second, even without a waiter. That is needed
-   * if only the store knows whether other processes wait for them.
+   * Whether a process should also report locks that it has held for over a second without a waiter of its own. They are needed if only the
+   * store knows whether other processes wait for them. Used only if `which` is `troubled`.
    */
   readonly withHeld?: boolean;
   /**
-   * If `which` is `troubled`: true if the asking process learns of all held locks anyway, for example because the store lists them. The
-   * responding process then doesn't rank a key as urgent just because one of its calls found the key busy.
+   * True if the asking process can see all holders anyway, for example in the store's list of locks. Without this flag, the responding
+   * process ranks a key as urgent whenever a call has found it busy, because an unseen holder may hang. Used only if `which` is `troubled`.
    */
   readonly knowsHolders?: boolean;
   /**
@@ -68,16 +68,16 @@ export interface Summary extends Answer {
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
   /**
-   * Whether the process has had to forget a key that a call found busy in the last minute, because its history was full. A stuck lock may
-   * then be missing from `keys`. Set only if the question asks for `troubled` keys.
+   * True if `keys` may be missing a stuck lock, because the process's history was full and has dropped a key that was busy in the last
+   * minute. Set only in response to a query for `troubled` keys.
    */
   readonly hasDroppedKeys?: boolean;
   /** The locks that the process has held for over 30 seconds, the oldest first. Sent only if the question has the field `oldest`. */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
   /**
-   * The names of further keys that the process has held for over 30 seconds, the oldest first. `moreLongHolds` already counts them. The
-   * names let the asking process count a key only once if several processes hold it.
+   * The keys that the process has held for over 30 seconds but that didn't fit into `longHolds`, the oldest first. `moreLongHolds` has only
+   * their number. With the names, a key that several processes hold is counted only once.
    */
   readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
@@ -121,7 +121,8 @@ export interface TemplateSummary {
   /** For each run of a job that failed or was interrupted in the last 15 minutes, how many milliseconds ago it ended. */
   readonly failures?: readonly number[];
   /**
-   * How many milliseconds ago this process skipped the job because another process had its lock. Sent only if the question has `withHeld`.
+   * For each time that this process skipped the job because another process had its lock: how many milliseconds ago that was. Sent only if
+   * the query sets `withHeld`.
    */
   readonly elsewhere?: readonly number[];
 }
@@ -152,15 +153,18 @@ export interface AgedCall {
 
 export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
-  /** The name of the strategy. Set only in a notice, which is a report that a process writes to the store because it can't be queried. */
+  /**
+   * The name of the strategy. Set only if this object is written to the store as a status report, and not sent as the response to a query.
+   */
   readonly strategy?: string;
   /**
-   * How many further keys the process has held for seconds, but has left out of the reports that it writes to the store. Absent in a
-   * response to a query, and if the store lists all locks anyway.
+   * How many long-held keys didn't fit into the status reports that the process writes to the store. Absent in a response to a query, and
+   * if the store can list all locks by itself.
    */
   readonly unreportedHolds?: number;
   /**
-   * Whether the process's calls wait for more keys than the process may write reports about to the store. Absent in a response to a query.
+   * True if some keys that calls wait for didn't fit into the status reports that the process writes to the store. Absent in a response to
+   * a query.
    */
   readonly hasDroppedKeys?: boolean;
 }

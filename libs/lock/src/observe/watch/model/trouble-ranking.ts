@@ -36,7 +36,8 @@ export function findTroubled(...strategies: readonly ReadonlyMap<string, LockVie
       rankOf(one) - rankOf(other) ||
       starvingFor(other) - starvingFor(one) ||
       (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
-      // The locks of a deadlock or of a full pool all rank the same. Sort them by key, or a different one would be on top at each update.
+      // Breaks ties by key, so that the order doesn't change with each update. Ties are usual among the locks of one deadlock, and among
+      // locks that together use up a connection pool.
       ((one.behind ?? one.starves) === undefined ? 0 : one.key.localeCompare(other.key)),
   );
   const behind = sorted.filter((view) => view.behind !== undefined);
@@ -80,8 +81,9 @@ export function longHoldOf({ holders, isLed }: LockView): number {
 }
 
 /**
- * Whether the store must be queried to tell if a lock is stuck. That is the case if no process reports the lock's holder, or if the lock
- * has been held for far too long, and processes that weren't queried may be waiting for it.
+ * Whether a lock must be looked up in the store to tell if it is stuck. There are two cases:
+ * - Calls want the lock, but no process reports its holder.
+ * - The lock has been held for far too long. No waiter is known, but a process that wasn't queried may have one.
  *
  * @param isAlone - whether there may be other processes that were not queried
  */
@@ -107,15 +109,15 @@ function hasLeaderCandidate({ queue }: LockView): boolean {
 
 function troubleOf(view: LockView): LockTrouble | undefined {
   if (isWanted(view) && isStuck(view)) return 'stuck';
-  // With `typeormLock()` and `quorumLock()`, a holder can't tell another server's `forceRelease()` from any other loss of its lock. Both
-  // show as lost.
+  // A lock that another server has released with `forceRelease()` can show as lost too. With `typeormLock()` and `quorumLock()`, the holder
+  // doesn't learn why its lock is gone.
   if (view.isLost) return 'lost';
   return isCrowded(view) ? 'crowded' : undefined;
 }
 
 /**
- * Returns the key that this lock's holder waits for, if that key is stuck, or its holder in turn waits for a stuck key. Each lock of a
- * deadlock also counts as stuck behind the next one.
+ * Finds the lock that blocks this lock's holder, and returns its key. For example, the holder of A waits for B, and B is stuck: the result
+ * is B. B also counts if its own holder is blocked in the same way, or if the waits form a cycle (a deadlock).
  *
  * @param visited - the keys seen so far. The value is true while a key is on the current path, so meeting such a key again is a deadlock.
  */
@@ -140,8 +142,8 @@ function stuckBehind(
  */
 function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: LockView): boolean {
   if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT_MS)) return true;
-  // A job's skipped runs count as needing the lock only if the job's usual duration is known. Otherwise a long first run after a deployment
-  // would look stuck.
+  // A job skips its run if the lock is busy. Such a skip counts as a call that needs the lock only once the job's usual duration is known.
+  // Otherwise a long first run after a deployment would be shown as stuck.
   return (
     (usualHold ?? normalHold) !== undefined &&
     waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT_MS))
@@ -164,9 +166,8 @@ function isStuck(view: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
   if (view.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // With `quorumLock()`, or `typeormLock()` on MySQL and MariaDB, the store doesn't know for how long another server has held a lock.
-  // Estimate that as the time for which calls have waited or found the lock busy, without any call getting it. The skipped runs of jobs
-  // don't count here.
+  // Estimates for how long another server has held the lock, because `quorumLock()`, and `typeormLock()` on MySQL and MariaDB, don't record
+  // that. The estimate is the time for which calls have tried in vain to get the lock. Skipped runs of jobs don't count as such tries.
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));

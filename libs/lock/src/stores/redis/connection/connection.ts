@@ -159,8 +159,9 @@ export class Connection implements ServerConnection {
   }
 
   subscribe(channel: string, isAsking: boolean, onReply: (reply: unknown) => void): void {
-    // Sends ASKING directly, and ignores its error. Under RESP2, ioredis rejects ASKING on a socket that has subscriptions, and `send()`
-    // would close the connection for that. Redis then keeps redirecting this subscription until the Cluster slot has moved.
+    // While a Cluster slot migrates, its new node accepts a subscription only after ASKING. Under RESP2, ioredis rejects ASKING on a socket
+    // that already has subscriptions. That error is ignored here, whereas `send()` would close the connection. The subscription then
+    // succeeds once the slot has moved.
     if (isAsking) (this.inbox.sendCommand(new Command('asking')) as Promise<unknown>).catch(() => undefined);
     const name = this.metadata.sharded ? 'ssubscribe' : 'subscribe';
     const command = this.send(this.inbox, name, [channel], (reply) => {

@@ -17,8 +17,10 @@ export class InboxWatch {
   private checkedAt: number;
 
   /**
-   * @param subscribe - repeats the process's Pub/Sub subscription, which changes nothing but gets a reply. It is used in place of PING,
-   *   which an ACL may forbid.
+   * Sets up the check of the Pub/Sub socket.
+   *
+   * @param subscribe - probes the socket by repeating an existing subscription, which changes nothing but gets a reply. PING isn't used,
+   *   because an ACL may forbid it.
    */
   constructor(
     private readonly subscribe: () => Promise<unknown>,

@@ -30,8 +30,8 @@ const COMMANDS: readonly ScriptCommand[] = [
 ];
 
 /**
- * If Redis forbids this command, the startup only warns. The scripts need it only for a request that is sent a second time, so locks work
- * without it until a connection breaks.
+ * The one command that Redis may forbid without failing the startup, which then only warns. The Lua scripts use it only when a lock request
+ * is resent after a broken connection.
  */
 const RARELY_NEEDED = 'ZSCORE';
 
@@ -85,8 +85,8 @@ export async function runPreflight(
   if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
   const isKeyRefused = refusedIn(replies, 'key').length > 0;
   if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
-  // If the test script failed, as when a Cluster node redirected its key, Pub/Sub is tested without the keys. The node would redirect the
-  // key's channel too.
+  // Chooses the keys for the Pub/Sub test below. If the test script above has failed, none are used. A Cluster node may have redirected the
+  // script's key to another node, and would then redirect that key's channel too.
   const keys = replies.get('EVAL') === 0 ? settings.keys : [];
   const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
   if (channel === undefined) return { sharded, missing, doubts };
@@ -98,8 +98,8 @@ export async function runPreflight(
       `the channels ${channel.replace(/(\{[^{]*|[^:]*)$/, '*')}`,
     );
   }
-  // If the test message was lost, this tries ordinary Pub/Sub in place of sharded Pub/Sub. Behind one endpoint with several shards, a
-  // script reaches only the sharded channels of its own shard. The shards of Redis Enterprise need no setup.
+  // If the test message was lost with sharded Pub/Sub, this tries ordinary Pub/Sub instead. Sharded messages get lost when one endpoint
+  // hides several shards, as with Redis Enterprise, because a script reaches only the channels of its own shard.
   // If ordinary Pub/Sub loses the message too, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl` to
   // get a released lock.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };

@@ -32,8 +32,8 @@ export interface Router extends Servers {
 }
 
 /**
- * How many made-up keys the test of Redis' permissions uses outside a Cluster. The first four fall into different quarters of the hash
- * slots, so they reach different shards behind a proxy.
+ * A new connection tests its Redis permissions on this many made-up keys, unless Redis is a Cluster. The four keys fall into different
+ * quarters of the hash slots, so that they reach different shards if the server is really a proxy.
  */
 const SPREAD_KEYS = 4;
 

@@ -43,8 +43,8 @@ export interface ServerMetadata {
  * @throws {LockConfigurationError} the server can't keep a lock: it is too old.
  */
 export async function queryServer(connection: Redis): Promise<ServerMetadata> {
-  // Reads the protocol version that ioredis uses, which ioredis 5 doesn't expose. The HELLO below repeats that version, because a HELLO
-  // without one makes Dragonfly, a Redis-compatible server, switch to RESP2.
+  // Finds out whether ioredis speaks RESP2 or RESP3 on this connection (ioredis 5 doesn't say). The HELLO below must name that version,
+  // because Dragonfly, a Redis-compatible server, switches to RESP2 on a HELLO without one.
   const { protocol } =
     (connection as { readonly condition?: { readonly protocol?: number } }).condition ?? {};
   const [info, hello, client, spublish, time] = await Promise.all([

@@ -1,20 +1,23 @@
 import type { Caller, Conversation } from './lock-core.types.js';
 import type { ReportedGrant } from './reply-parser.js';
 
-/*
- * The two things that both this process and Redis keep track of. An entry waits in the queue, and a grant is what the first entries become
- * when they get the lock. Times are of the local clock, unless they say otherwise.
+/**
+ * The two records that this process and Redis both keep for a lock. An `Entry` is a place in the lock's waiting queue. A `Grant` is the
+ * lock itself, once Redis has given it to the process. Times are by the local clock, unless they say otherwise.
  */
 
 /** One place in a lock's waiting queue in Redis. Calls of this process that requested the lock at about the same time share one entry. */
 export interface Entry {
   readonly id: number;
-  /** How many calls may get the lock through this queue entry. Redis sets aside a fencing token for each. */
+  /**
+   * How many calls of this process may get the lock, one after another, when this queue entry's turn comes. Redis reserves a fencing token
+   * for each of them.
+   */
   count: number;
   readonly lease: number;
   /**
-   * For how many milliseconds Redis keeps the lock closed after it has lost data, so that a holder can restore it: the longest {@link
-   * gracePeriodOf} the calls in this queue entry.
+   * If Redis loses its data, it gives the lock to nobody for this many milliseconds, so that a holder can restore its lock. This is the
+   * longest such time ({@link gracePeriodOf}) among the calls that share this queue entry.
    */
   gracePeriod: number;
   /** How many holders the lock may have at once, including this queue entry's own. With a limit above 1, the entry is for a single call. */
@@ -25,7 +28,8 @@ export interface Entry {
   readonly askedAt: number;
   ticket: string;
   /**
-   * The sequence number (`Waiter.order`) of the last call that may get the lock through this queue entry. With `bypass`, it is Infinity.
+   * Calls are numbered in order of arrival (`Waiter.order`). This is the number of the last call that may share this queue entry. It is
+   * Infinity with the option `bypass`, which lets later calls join too.
    */
   last: number;
   /** How many waiting calls share this queue entry. */
@@ -51,8 +55,8 @@ export function textOf({ id, count, lease, limit }: Entry): string {
 interface Holder {
   readonly call: Caller;
   /**
-   * The token under which Redis had granted the lock to this process when the call got it. Redis may have lost its data since, and granted
-   * the lock to the process again under a new token.
+   * The token of the `Grant` through which this call first got the lock. It can differ from the current grant's token, if Redis has lost
+   * its data and has granted the lock to this process again. A forced release may still name this older token.
    */
   readonly grantToken: string;
   /** The time until which the holder has asked to extend the lock, while Redis' reply is pending. 0 if no extension is pending. */
@@ -64,28 +68,34 @@ interface Holder {
  * without asking Redis again.
  */
 export class Grant {
-  /** The fencing token for the first call that gets the lock through this grant, as 16 digits. Each further call gets the next number. */
+  /**
+   * Redis can grant a lock to several calls of this process at once, which then hold it in turn. This is the first call's fencing token, as
+   * 16 digits. Each further call gets the next number.
+   */
   readonly token: string;
-  /** The entries of the waiting queue for which Redis has granted the lock, in the format of the Lua scripts. */
+  /**
+   * The places in Redis' waiting queue that have got the lock, in the text format of the Lua scripts. It is kept to identify them in later
+   * commands.
+   */
   readonly text: string;
-  /** How many calls may get the lock through this grant, one after another. */
+  /** For how many calls of this process Redis has granted the lock at once. They hold it one after another. */
   readonly count: number;
   /**
-   * The sequence number (`Waiter.order`) of the last call that may get the lock through this grant. Later calls would overtake the waiters
-   * of other processes.
+   * Calls are numbered in order of arrival (`Waiter.order`). This process may pass the lock on to its own calls only up to this number. A
+   * later call has to queue in Redis, or it would overtake the waiters of other processes.
    */
   readonly last: number = 0;
   readonly lease: number = 0;
   /**
-   * For how many milliseconds Redis keeps the lock closed after it has lost data, so that a holder can restore it: the longest {@link
-   * gracePeriodOf} the calls that this grant is for.
+   * If Redis loses its data, it gives the lock to nobody for this many milliseconds, so that a holder can restore its lock. This is the
+   * longest such time ({@link gracePeriodOf}) among the calls for which Redis has granted the lock.
    */
   readonly gracePeriod: number = 0;
   /** How many holders the lock may have at once. It is 1 for an exclusive lock. */
   readonly limit: number = 1;
   /**
-   * How many calls have got the lock through this grant so far. It jumps to `count` when a holder extends the lock, so that no further call
-   * gets it.
+   * How many calls of this process have held the lock since Redis granted it. The lock is passed on to further calls until this reaches
+   * `count`. `extend()` sets it to `count` at once, to stop that.
    */
   served = 0;
   holder: Holder | undefined;
@@ -115,7 +125,11 @@ export class Grant {
   /** When Redis last confirmed that this process has the lock. */
   private confirmedAt: number;
 
-  /** @param left - milliseconds for which Redis keeps the lock, counted from `since` */
+  /**
+   * Creates the record of a lock that Redis has just granted to this process.
+   *
+   * @param left - milliseconds for which Redis keeps the lock, counted from `since`
+   */
   constructor(
     { token, text, count }: ReportedGrant,
     entries: readonly Entry[],
@@ -142,8 +156,8 @@ export class Grant {
   }
 
   /**
-   * When this process's use of the lock ends: at the end of the lease, or earlier at the end of `holdAtLeast` if the holder has already
-   * released it.
+   * The local time at which this process stops keeping the lock. That is normally the end of the lease. If the holder has finished, and
+   * only its `holdAtLeast` keeps the lock closed, it is the end of `holdAtLeast` if that comes first.
    */
   get endsAt(): number {
     const { deadline, holder, keptUntil } = this;
@@ -156,10 +170,10 @@ export class Grant {
   }
 
   /**
-   * Whether the lease must be renewed before this call gets the lock. With less than half a `ttl` left, a slow start could use up the rest.
-   * With less than `holdAtLeast` left, a crash would free the lock too early.
+   * Whether too little of the lease is left to give the lock to this call, so that the lease must be renewed first. The call needs half a
+   * `ttl`, in case it starts slowly. It also needs its whole `holdAtLeast`, or a crash would free the lock too early.
    *
-   * It is false if Redis has just given the lease its full length. Then a slow reply has made it short, and another renewal would do no
+   * It is false right after a full renewal. The lease is then short only because the reply was slow, and another renewal would do no
    * better.
    */
   isTooShortFor(call: Caller, now: number): boolean {
@@ -185,7 +199,8 @@ export class Grant {
     const { holder } = this;
     if (holder === undefined) return;
     this.holder = undefined;
-    // Reads `holdAtLeast` again, because a call whose method never ran sets it to 0 before the release, so that the lock is free at once.
+    // Frees the lock at once if the call's `holdAtLeast` has been reset to 0. That happens when a call gives the lock back without having
+    // run its method.
     if (holder.call.holdAtLeast === 0) this.keptUntil = 0;
     if (lostBy !== undefined) holder.call.lost(lostBy);
     if (holder.extendUntil > 0) holder.call.extended(lostBy === undefined ? undefined : new Error(lostBy));
@@ -198,8 +213,8 @@ export class Grant {
   }
 
   /**
-   * Moves the holder of an older grant to this one. Redis has lost the older grant, but has given the lock to the same process again, so
-   * the holder can go on.
+   * Continues the current holder of an older grant under this new grant. Redis has lost the lock's data, but has then granted the lock to
+   * this process again, so the holder needn't be interrupted.
    */
   takeOver({ holder, holderToken, keptUntil }: Grant, now: number): void {
     this.holder = holder;
@@ -219,16 +234,18 @@ export class Grant {
   extend(until: number, now: number): void {
     if (this.holder !== undefined) this.holder.extendUntil = until;
     this.extendedAt = now;
-    // After an extension, no further call gets the lock through this grant. That call would inherit the long lease, and if its process
-    // died, others would be locked out for that long.
+    // Keeps this process from passing the extended lock directly to its next waiting call. That call would inherit the long lease, and if
+    // the process then died, others would be locked out for that long.
     this.served = this.count;
     this.renewAt = now;
   }
 
   /**
-   * Returns the lease, in milliseconds, that a renewal requests: one `ttl`, or all the time that the holder already relies on if that is
-   * longer, because Redis may have lost the lock and has to restore it. Only `extend` asks for more than that, because if the holder dies,
-   * others wait until the lease ends.
+   * Returns the duration, in milliseconds, that the next renewal requests from Redis. That is normally one `ttl`, and no more, because
+   * others have to wait that long if the holder dies.
+   *
+   * It is longer if the holder has called `extend`, or already relies on a longer lease. Redis may have lost the lock, so each renewal must
+   * cover all of that time.
    */
   leaseToRenew(now: number): number {
     const { holder, keptUntil, deadline } = this;
@@ -242,8 +259,10 @@ export class Grant {
   }
 
   /**
-   * Records that Redis has confirmed the lock until `deadline`. `isReply` is true for a reply on the current connection, whose write `WAIT`
-   * can then confirm. It is false for a Pub/Sub message.
+   * Records that Redis has confirmed the lock until `deadline`.
+   *
+   * @param isReply - true for a reply to a command on the current connection, and false for a Pub/Sub message. Redis' `WAIT` covers only
+   *   the writes of its own connection, so only after a reply can `WAIT` show that the replicas have the lock.
    */
   confirm(deadline: number, now: number, isReply: boolean): void {
     if (isReply && this.replication === 'not written') this.replication = 'written';
@@ -259,8 +278,8 @@ export class Grant {
     this.renewedAt = now;
     this.renewedFor = left;
     this.confirm(deadlineOf(sentAt, left), now, isCurrent);
-    // The reply to a renewal that was sent before the holder called `extend()` doesn't answer that call, because another process may have
-    // got the lock in between. The extension waits for the reply to its own command.
+    // Reports success to a holder that waits in `extend()`, but only if this renewal was sent after that call. An older renewal doesn't
+    // prove that the holder still has the lock, because another process may have got it since.
     if (sentAt < this.extendedAt) this.renewAt = renewAt;
     else if (this.holder !== undefined && this.holder.extendUntil <= this.deadline)
       this.endExtension(undefined);
@@ -291,8 +310,8 @@ export class Grant {
     if (this.renewAt === Infinity) return;
     const ttl = this.holder?.call.ttl ?? this.lease;
     this.renewAt = this.confirmedAt + ttl / 3;
-    // With a holder, the renewal comes earlier if less than two thirds of the `ttl` would be left. Without a holder, a renewal doesn't
-    // lengthen the lease, so that rule would cause renewals in an endless loop.
+    // Renews earlier if needed, so that a holder always has two thirds of its `ttl` left. This rule is skipped without a holder. A renewal
+    // doesn't lengthen the lease then, so the rule would trigger renewals endlessly.
     if (this.holder !== undefined) this.renewAt = Math.min(this.renewAt, this.deadline - (ttl * 2) / 3);
   }
 }
@@ -313,20 +332,25 @@ function leaseFor(duration: number): number {
 }
 
 /**
- * Returns the lease that a call needs, in milliseconds: its `ttl`, or enough for its `holdAtLeast`. The latter gets 500 ms more for a slow
- * reply, because `holdAtLeast` counts from when the caller has the lock.
+ * Returns how many milliseconds Redis must keep the lock for this call: its `ttl`, or its `holdAtLeast` if that is longer. 500 ms are added
+ * to `holdAtLeast`, because that time starts only when Redis' reply has arrived.
  */
 export function leaseOf({ ttl, holdAtLeast }: Caller): number {
   return Math.max(Math.ceil(ttl), holdAtLeast === 0 ? 0 : leaseFor(holdAtLeast) + 500);
 }
 
-/** Milliseconds that a holder with `holdAtLeast` has to reconnect, however short its `ttl` is. */
+/**
+ * The least time that a holder with a long `holdAtLeast` gets to reconnect and restore its lock after Redis has lost data, in milliseconds.
+ * It matters if the holder's `ttl` is shorter.
+ */
 const RECONNECT_TIME = 10_000;
 
 /**
- * Returns the grace period for a call: how long Redis grants the lock to nobody after it may have lost data, so that a forgotten holder can
- * restore its lock. That is the call's lease, but at most its `ttl` or 10 seconds, whichever is longer. With a `holdAtLeast` of hours, no
- * server could otherwise run the next job.
+ * Returns the grace period for a call. After Redis may have lost its data, it grants the lock to nobody for this long, so that a holder
+ * which Redis has forgotten can restore its lock.
+ *
+ * The period is as long as the call's lease. It is capped at the `ttl` or 10 seconds, whichever is longer, so that a `holdAtLeast` of hours
+ * doesn't keep all servers from running the next job.
  */
 export function gracePeriodOf(call: Caller): number {
   return Math.min(leaseOf(call), Math.max(Math.ceil(call.ttl), RECONNECT_TIME));

@@ -22,8 +22,8 @@ export class RedisClock {
     const atMost = redisNow - sentAt;
     const atLeast = redisNow - receivedAt - 1;
     const known = this.bound(receivedAt);
-    // Keeps the old estimate of how far Redis' clock is ahead if it is tighter than the new one, and still possible. If it is below
-    // `atLeast`, one of the clocks was set, and the old estimate is wrong.
+    // Each reply gives an upper bound (`atMost`) for how far Redis' clock is ahead. The earlier bound is kept if it is lower, and so more
+    // precise. But if it is even below `atLeast`, it can't be right any more: one of the clocks has been adjusted.
     if (known !== undefined && known < atMost && known >= atLeast) return;
     this.ahead = atMost;
     this.observedAt = receivedAt;

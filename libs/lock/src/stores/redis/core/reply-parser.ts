@@ -24,7 +24,8 @@ export interface LockReport {
    */
   readonly tickets: ReadonlyMap<number, string>;
   /**
-   * Set if the command released leases that Redis no longer had: their tokens, and the lock's counter of fencing tokens before the command.
+   * Set if the command tried to release locks that had already vanished from Redis. `tokens` are their fencing tokens. `counter` is the
+   * lock's token counter before the command, which helps to tell whether the key was deleted.
    */
   readonly missed: { readonly counter: string; readonly tokens: readonly string[] } | undefined;
 }
@@ -32,12 +33,17 @@ export interface LockReport {
 export interface ReportedGrant {
   /** When the lease expires, by Redis' clock. */
   readonly ends: number;
-  /** The fencing token of the first call that gets the lock through this grant, as 16 digits. */
+  /**
+   * Redis can grant a lock to several calls of this process at once, which then hold it in turn. This is the first call's fencing token, as
+   * 16 digits.
+   */
   readonly token: string;
-  /** The entries of the waiting queue for which Redis has granted the lock, in the format of the Lua scripts. */
+  /** The places in Redis' waiting queue that have got the lock, as the unparsed text from the Lua script. */
   readonly text: string;
   readonly entryIds: readonly number[];
-  /** How many calls may get the lock through this grant, one after another. Each gets its own fencing token. */
+  /**
+   * For how many calls of this process Redis has granted the lock at once. They hold it one after another, each with its own fencing token.
+   */
   readonly count: number;
 }
 
@@ -51,8 +57,8 @@ export const Code = {
   /** A forced release found the lock free. */
   FREE: 'N',
   /**
-   * A forced release did nothing, because Redis has granted the lock to several calls of one process, and only that process knows which one
-   * holds it.
+   * A forced release by token did nothing. Redis has granted the lock to a batch of calls of one process, which hold it in turn, and only
+   * that process knows whether it is this token's turn.
    */
   BATCH: 'B',
   /** A Pub/Sub message that tells the holder that its lock was released by force. */
@@ -70,8 +76,8 @@ export function readReport(whole: string): LockReport {
   const text = bar === -1 ? whole : whole.slice(0, bar);
   const isGranted = text.startsWith(Code.GRANTED);
   const grants: ReportedGrant[] = [];
-  // In the reply, a semicolon ends each lease that this process has, or else the id of the holder's process. The queue positions
-  // (`tickets`) follow the last semicolon.
+  // Finds the parts of the reply. If this process has the lock, the reply lists its leases, each followed by a semicolon. Otherwise it has
+  // the holder's process id, followed by a semicolon. The queue positions (`tickets`) come after the last semicolon.
   let end = text.indexOf(';');
   let tickets = end + 1;
   if (isGranted) {

@@ -7,19 +7,21 @@ import type { RedisClock } from './redis-clock.js';
 import { ServerStart } from './server-start.js';
 
 /**
- * Which starts of Redis begin a grace period, in which no call gets a lock, so that forgotten holders can restore theirs. An empty Redis
- * can't tell whether it is new, or has forgotten held locks.
- * - `seen`: only a restart that this process saw.
- * - `young`: also a start before this process first connected, until Redis has run for {@link RECENT_START_MS}. This is the default of
- *   `redisLock()`, and users can't write it as a value of the option.
- * - `always`: every start, for a whole grace period.
+ * After a restart, Redis may have forgotten held locks, and can't tell that itself. So for a grace period no call gets a lock, while the
+ * holders restore theirs. This setting says which starts of Redis get that grace period:
+ * - `seen`: only a restart that this process has witnessed.
+ * - `young`: also a start before this process first connected, but only until Redis has run for {@link RECENT_START_MS}. This is the
+ *   default of `redisLock()`, and not a value that users can pass.
+ * - `always`: every start, for the whole grace period.
  */
 export type AfterRestart = 'seen' | 'young' | 'always';
 
 /**
- * For how long after its start a Redis that this process meets for the first time grants no lock, so that forgotten holders can restore
- * theirs. It equals the default `ttl`. Holders with a longer `ttl` need no more time, because they restore their locks as soon as they have
- * reconnected. With a fixed limit, an application can wait at startup until no call is affected.
+ * If a process first connects to a Redis that has run for less than this time, it takes no lock until the time is over. Redis may have
+ * restarted and forgotten held locks, and their holders need time to restore them.
+ *
+ * The value is the default `ttl`. It is enough for longer ones too, because holders restore their locks as soon as they have reconnected.
+ * As it is the same for all locks, an application can wait it out once at startup.
  */
 export const RECENT_START_MS = 10_000;
 
@@ -63,8 +65,8 @@ export class RestartWatch {
   }
 
   /**
-   * Returns the server's start if it is so recent that the server may have forgotten a holder, and for how long after that start the lock
-   * stays closed: `wanted` milliseconds at most.
+   * Checks whether Redis has started so recently that it may have forgotten a held lock. If so, returns the start time, and for how many
+   * milliseconds after the start no call may get the lock. That period is at most `wanted`.
    */
   recentStart(wanted: number, clock: RedisClock | undefined, now: number): RecentStart | undefined {
     const gracePeriod = Math.min(wanted, this.maxGracePeriod);
@@ -73,8 +75,8 @@ export class RestartWatch {
   }
 
   /**
-   * Milliseconds until a Redis that may have forgotten locks has run for {@link RECENT_START_MS}, or 0. The application's startup waits
-   * this long.
+   * How many milliseconds the application's startup must still wait because Redis has only just started, and may have forgotten held locks.
+   * The wait ends when Redis has run for {@link RECENT_START_MS}.
    */
   remainingYouth(now: number): number {
     return Math.max(0, this.youth - (this.start?.ageAt(now) ?? Infinity));

@@ -19,7 +19,12 @@ export function namesServer(options: object): boolean {
   return ADDRESSES.some((name) => Boolean((options as Options)[name]));
 }
 
-/** @throws {LockConfigurationError} the only address in the options has no value, so the driver would dial localhost. */
+/**
+ * Rejects options whose address is there but empty, such as `host: undefined` from an unset environment variable. The driver would silently
+ * connect to localhost.
+ *
+ * @throws {LockConfigurationError} the options name an address, but none has a value.
+ */
 export function refuseUnsetAddress(options: object): void {
   const unset = ADDRESSES.find((name) => name in options);
   if (unset === undefined || namesServer(options)) return;
@@ -34,7 +39,7 @@ export function urlAmong(
   options: object,
   kind: Kind | undefined,
 ): { readonly name: string; readonly url: unknown; readonly others: object } | undefined {
-  // A `uri` that can't be parsed is kept from mysql2, because its error would contain the password.
+  // An unparsable `uri` must not reach mysql2, because mysql2's error message would contain the password.
   const isUnreadable = kind === 'mysql' && !URL.canParse(String((options as Options)['uri']));
   const name = URLS.find(
     (each) => (isUnreadable || each !== (kind && OWN_URL[kind])) && (options as Options)[each],

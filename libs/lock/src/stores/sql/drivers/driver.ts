@@ -47,8 +47,10 @@ export interface SqlDriver {
   tableIn(schema: string): LeaseTable;
   jobTableIn(schema: string): JobTable;
   /**
-   * @param timeout - milliseconds after which the strategy gives up on a statement. The server must not wait for rows longer.
-   * @param onBreak - called when the connection fails or ends, also while it is idle
+   * Opens a new connection to the database.
+   *
+   * @param timeout - milliseconds after which the library gives up on a statement. The database must not wait longer for a row lock.
+   * @param onBreak - called when the connection fails or ends, even while it is idle
    */
   open(timeout: number, onBreak: () => void): SqlConnection;
 }

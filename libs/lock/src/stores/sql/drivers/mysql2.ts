@@ -67,9 +67,10 @@ const READ_ONLY = 1290;
 const CHECK_WRITABLE = "SET @is_writable = ~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
 
 /**
- * A query that tests whether a write can check the server's `read_only` within the same statement, by the expression {@link IS_WRITABLE}.
- * If so, the column `setting` is 0. For that, `read_only` must be a number, and replication must not be statement-based, or replicas would
- * evaluate the check again with their own `read_only`.
+ * Every write must check that the server isn't a read-only replica. This query tests whether that check ({@link IS_WRITABLE}) can be
+ * embedded in the write itself, and returns `setting` = 0 if so. There are two conditions:
+ * - The server's `read_only` is a number, and not a word such as `OFF`.
+ * - Replication isn't statement-based. Replicas would otherwise run the check too, and fail it.
  */
 const CAN_CHECK_INSIDE = `SELECT @@global.read_only AS setting FROM DUAL
   WHERE NOT @@global.log_bin OR @@session.binlog_format <> 'STATEMENT'`;

@@ -8,11 +8,12 @@ type Options = Readonly<Record<string, unknown>>;
 const DENIED: readonly unknown[] = ['ER_ACCESS_DENIED_ERROR', NO_PUBLIC_KEY, '28P01', '28000', '08P01'];
 
 /**
- * Creates a driver that supports password rotation: each new connection reads the password from the application's own `options` object,
- * even if `source` has only a copy of that object.
+ * Creates a driver that supports password rotation. Each new connection reads the password again from the application's own `options`
+ * object, because `source` may have only a copy from the startup.
  *
- * If the application deletes the password, or reuses the object for another account, the last password stays in use. If the database
- * rejects a changed password, the one in the copy is tried, because the application may only have masked the password for a log.
+ * Not every change of that object is a rotation:
+ * - If the application deletes the password, or reuses the object for another account, the last password stays in use.
+ * - If the database rejects the new password, the one in `source` is tried. The application may only have masked its password for a log.
  */
 export function followPassword(
   driverOf: (source: DriverSource) => SqlDriver,
@@ -22,8 +23,8 @@ export function followPassword(
   ofUrl?: string,
 ): SqlDriver {
   const used = source.options as Options;
-  // If the password is in a MySQL URL, the options are not watched for a new one. mysql2 would prefer a password that is added to the
-  // options later to the one in the URL.
+  // Turns password rotation off if the password comes from a MySQL URL. Otherwise a password that the application later adds to its options
+  // would override the URL's, because mysql2 prefers the options.
   if (kind === 'mysql' && ofUrl !== undefined && !used['password']) return driverOf(source);
   // Reads the first password without calling a getter. A getter may return an access token that doesn't exist yet at startup.
   let last: unknown = Object.getOwnPropertyDescriptor(used, 'password')?.value;

@@ -35,8 +35,8 @@ export function sourceOfUrl(
     const isDetailed = typeof ssl === 'object' && ssl !== null;
     const user = query.get('user') || username;
     const ignored = ignoredByPg(options, { host, port: query.get('port') || port, database, user });
-    // Throws if pg ignores a `host`, `port` or `database` in the options. Obeying the option instead would put the locks of old and new
-    // servers into different databases during a rolling deployment.
+    // Throws if the options have a `host`, `port` or `database` that pg ignores because a URL is given. Starting to obey such an option
+    // would be unsafe: during a rolling deployment, updated servers would lock in another database than the others.
     const place = ignored.find((name) => name !== 'user');
     if (place !== undefined) {
       throw new LockConfigurationError(
