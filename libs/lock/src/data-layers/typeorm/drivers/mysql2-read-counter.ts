@@ -47,8 +47,10 @@ function countStatement(reads: ReadCount, sql: string): void {
 }
 
 /**
- * Keeps one of the lock's own statements from being counted as a read that may have taken the transaction's snapshot. Call this before the
- * statement, and the returned function after it. Statements that hooks or other code send in the meantime still count.
+ * Takes one of the library's own statements out of a connection's count of reads. That count shows whether a REPEATABLE READ transaction
+ * may have taken its snapshot.
+ *
+ * Call this before the statement, and call the returned function after it. Statements that other code sends in between still count.
  */
 export function discountOneRead(client: object): () => void {
   const reads = (client as Client)[COUNT]?.latest ?? { possible: 0, selects: 0 };

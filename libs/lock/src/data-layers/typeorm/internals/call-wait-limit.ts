@@ -52,7 +52,9 @@ export class WaitLimit {
     this.startedAt += duration;
   }
 
-  /** Starts `connectTimeout` again, for a call that has used its time in a queue behind other calls. */
+  /**
+   * Gives the call its full `connectTimeout` again to reach the database, for example after it has waited in a queue behind other calls.
+   */
   restartConnectTimeout(): void {
     this.connectTimeoutFrom = this.waited;
   }
@@ -70,7 +72,10 @@ export class WaitLimit {
     return Math.max(waitTime + this.connectTimeout, this.lateResponseUntil - this.waited);
   }
 
-  /** The timeout, in milliseconds, for the response to a statement that waits for the lock with the rest of the call's `waitTime`. */
+  /**
+   * How many milliseconds to wait for the response to a lock request. The request may block in the database for the rest of the call's
+   * `waitTime`.
+   */
   get responseTimeout(): number {
     return this.responseTimeoutFor(this.left);
   }

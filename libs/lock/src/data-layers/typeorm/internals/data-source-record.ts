@@ -16,8 +16,10 @@ export interface ManagerContext {
   /** The manager that the running code gets from that library. */
   manager(): unknown;
   /**
-   * Call this when a transaction's callback has just got its manager. If the other library has begun that transaction, the result is a
-   * function that makes that library's commit hooks wait for the real commit.
+   * Helps to delay the commit hooks of a library such as `typeorm-transactional`, if its transaction is only a savepoint. Returns a
+   * function that moves those hooks to the real commit. Returns undefined if that library has not begun the transaction.
+   *
+   * Call this right after the transaction's callback has got its `manager`.
    */
   hooksOf?(manager: object): (() => void) | undefined;
 }
@@ -36,9 +38,9 @@ export interface JoinedRunner extends Runner {
   sendNow(sql: string): Promise<unknown>;
   /** Like {@link sendNow}, but the query passes the wrappers that the application has put around `query()`. */
   sendWrapped(sql: string): Promise<unknown>;
-  /** Begins a savepoint. Resolves to undefined if the transaction has ended first. */
+  /** Begins a nested transaction on this runner, as a savepoint. Resolves to undefined if the lock's transaction has ended first. */
   begin(isolation: unknown, isManual: boolean): Promise<Level | undefined>;
-  /** Runs a `save()` or `remove()` that uses this runner. */
+  /** Runs a `save()` or `remove()` on this runner, and makes sure that nothing of it is committed if it fails halfway. */
   persist<T>(work: () => Promise<T>): Promise<T>;
 }
 
@@ -47,7 +49,9 @@ export function isJoined(runner: Runner | undefined): runner is JoinedRunner {
 }
 
 /**
- * @param isMain - whether to create the runner that subscribers get as `event.queryRunner` for the whole transaction. The transaction of a
+ * Creates a query runner that has no connection of its own, and sends its queries in the given transaction.
+ *
+ * @param isMain - whether TypeORM's subscribers will get this runner as `event.queryRunner` for the whole transaction. The transaction of a
  *   lock has exactly one such runner.
  */
 export type JoinedRunnerFactory = (transaction: Transaction, isMain?: boolean) => JoinedRunner;
@@ -84,7 +88,10 @@ export class DataSourceRecord extends TransactionSource {
   hostContext: ManagerContext | undefined;
   /** The context of `typeorm-transactional`, if the data source is registered with that package. */
   transactionalContext: ManagerContext | undefined;
-  /** Whether the application's wrapper of `createQueryRunner()` has called `connect()` on the latest runner of {@link createOwnRunner}. */
+  /**
+   * Whether the application has wrapped `createQueryRunner()` so that each new runner takes a connection at once. This is judged by the
+   * last runner from {@link createOwnRunner}.
+   */
   private connectsNewRunners = false;
 
   constructor(readonly dataSource: Source) {

@@ -13,8 +13,8 @@ import type { Runner } from '../internals/private-members.js';
 interface OpenTransaction {
   readonly connection: DriverConnection;
   /**
-   * The SQL of the first `ROLLBACK TO SAVEPOINT` that has run into `pg`'s `query_timeout`. It is cleared when the application repeats that
-   * statement with success.
+   * The SQL of a `ROLLBACK TO SAVEPOINT` that has run into `pg`'s `query_timeout`, so that the savepoint's writes may not be undone. Only
+   * the first such statement is kept. It is cleared when the application repeats it successfully.
    */
   pendingRollback?: string;
   isRepeated?: boolean;
@@ -53,9 +53,10 @@ export async function watchEnd(runner: Runner, end: string, response: Promise<un
 }
 
 /**
- * Ends the connection before a commit that would store what a timed-out ROLLBACK TO should have undone. That commit can take two forms. A
- * newer TypeORM still counts the savepoint after its failed rollback, so the next commit is only the RELEASE of that savepoint. TypeORM
- * 0.3.20 doesn't count the savepoint, and sends a COMMIT.
+ * Ends the connection if `sql` would commit writes that should have been undone, because their `ROLLBACK TO SAVEPOINT` has timed out.
+ *
+ * In that state, TypeORM 0.3.20 commits with `COMMIT`. Newer versions still consider the savepoint open, and send `RELEASE SAVEPOINT`
+ * instead. So both statements are checked.
  */
 export function discardIfRollbackPending(runner: Runner, sql: string): void {
   const pendingRollback = timedOutEnds.get(runner)?.pendingRollback;
@@ -68,8 +69,9 @@ export function discardIfRollbackPending(runner: Runner, sql: string): void {
 }
 
 /**
- * Called when the runner is released. Warns if the outer transaction was never ended after a nested rollback timed out. The library can't
- * prevent that, because the outer rollback sends the same SQL as a repeat of the nested one.
+ * Warns if a runner is released with its transaction still open, after a nested rollback has timed out. TypeORM then still considers the
+ * savepoint open, so the outer rollback only sends `ROLLBACK TO SAVEPOINT` again. The library can't prevent that, because a retry of the
+ * nested rollback looks the same.
  */
 export function warnIfLeftOpen(runner: Runner): void {
   if (timedOutEnds.get(runner)?.isRepeated !== true) return;

@@ -12,10 +12,12 @@ import { runnerLinkOf } from '../runners/runner-link.js';
 type Work = (manager: Manager) => Promise<unknown>;
 
 /**
- * Wraps the callback of a `dataSource.transaction()` inside a locked method, so that it fails if it has written under `REQUIRES_NEW` or
- * `NESTED` of `typeorm-transactional`. It would be only a savepoint, and couldn't commit on its own. The propagation mode can't be read
- * here. But only those two modes make `typeorm-transactional` replace a manager that its context already has, so the wrapper looks for
- * that.
+ * Wraps the callback of a `dataSource.transaction()` inside a locked method. The wrapper throws if the callback has written under
+ * `REQUIRES_NEW` or `NESTED` of `typeorm-transactional`. Those modes promise a separate commit, but inside the lock's transaction they get
+ * only a savepoint.
+ *
+ * The mode can't be read here. The wrapper recognises these two modes because only they replace the current manager of
+ * `typeorm-transactional`.
  */
 export function rejectIndependentWrites(transaction: Transaction, work: Work): Work {
   const { source } = runnerLinkOf(transaction);

@@ -22,9 +22,10 @@ import { isManualNode, manualNodesAround } from '../../../core/call-tree/manual-
 import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
 
 /**
- * For each transaction that was begun with `startTransaction()`: the locked calls that have sent a query in it without getting it as an
- * argument, for example through `request.manager`. The transaction keeps the locks of those calls until its end. While that is still being
- * arranged, a call has a promise here, which its queries wait for.
+ * The locked calls whose locks last until the end of a transaction from `startTransaction()`, per transaction. Such a call has sent a query
+ * in the transaction without getting it as an argument, for example through `request.manager`.
+ *
+ * The inner map has a promise while the call's locks are being handed over to the transaction. The call's queries wait for that promise.
  */
 const users = new WeakMap<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
 
@@ -46,8 +47,8 @@ export function keepLocksOf(
 }
 
 /**
- * Returns those of the locked `calls` that began outside the callback in which the running code uses this transaction. For example, a
- * locked method is such a call if it runs `request.manager.transaction(callback)`.
+ * Returns those locked `calls` that were already running when the code entered a callback of this transaction. Example: a locked method
+ * that runs `request.manager.transaction(callback)`. Its lock would end before the transaction does, unless it is kept.
  */
 export function callsOutside(
   transaction: Transaction,
@@ -71,8 +72,8 @@ function keep(call: HoldingCall, transaction: Transaction): Promise<unknown> | u
 }
 
 /**
- * Whether the running code is inside a locked call that has sent a query in this transaction, and whose locks the transaction therefore
- * keeps. The call may have returned already, if the running code is work that the call didn't await.
+ * Whether the running code belongs to a locked call that has sent a query in this transaction. The transaction keeps the locks of such a
+ * call until its end. Un-awaited work still belongs to the call after the call has returned.
  */
 export function isUsedAround(transaction: Transaction): boolean {
   const known = users.get(transaction);
@@ -80,8 +81,8 @@ export function isUsedAround(transaction: Transaction): boolean {
 }
 
 /**
- * Called when a locked method itself rolls back a transaction that it has sent queries in. Forgets those queries. Otherwise the method's
- * later writes would count as leftovers of the rolled-back transaction, and be rejected.
+ * Called when a locked method rolls back a transaction that it has sent queries in. Removes the record that the method uses this
+ * transaction. Otherwise the library would take the method's later writes for part of the rolled-back transaction, and reject them.
  */
 export function forgetUsersAround(transaction: Transaction): void {
   const known = users.get(transaction);
@@ -96,16 +97,19 @@ export interface KeyOwner {
   readonly transaction: Transaction;
   readonly keys: readonly string[];
   /**
-   * Whether the running calls certainly belong to that transaction. False if the library knows the transaction only from the async context,
-   * and that may have leaked: a function that calls `startTransaction()` before its first `await` also changes its caller's context.
+   * Whether the running locked calls are certainly inside `transaction`. False if the transaction may only have leaked into their async
+   * context. That happens when a function calls `startTransaction()` before its first `await`, because that also changes the context of the
+   * function's caller.
    */
   readonly isCertainOwner: boolean;
 }
 
 /**
- * Finds the innermost open transaction that was begun with `startTransaction()` in the running code's async context, and that keeps one of
- * the code's keys locked. The query's `own` transaction is skipped. A transaction counts even if it may only have leaked into this async
- * context: see `isCertainOwner`.
+ * Finds an open transaction from `startTransaction()` that already keeps one of the running code's lock keys locked. The code's queries may
+ * need that transaction's uncommitted writes.
+ *
+ * This searches the async context from the inside out, and skips `own`, the transaction on the query's own connection. `isCertainOwner` in
+ * the result says whether the code certainly belongs to the transaction that was found.
  */
 export function keyOwnerAround(source: object, own: Transaction | undefined): KeyOwner | undefined {
   const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));

@@ -42,8 +42,9 @@ const POLL_INTERVAL_MS = 1_000;
 const warnings = new LogThrottle(WARNING_INTERVAL_MS);
 
 /**
- * Called by `outsideLocks()`, to remember which call the work has left. The work's reads see only committed rows, so they also miss what
- * the call's earlier nested transactions have written.
+ * Runs the work of `outsideLocks()`, and stores in its async context which locked call it has left. {@link watchIfOutside} needs that to
+ * warn of a deadlock with the call's transaction. The work can't see that transaction's uncommitted writes, including those of its finished
+ * nested transactions.
  */
 function leave<T>(work: () => T, from?: Frame): T {
   const label = holderAround(from)?.label;
@@ -67,7 +68,7 @@ export function watchIfOutside<T>(runner: Runner, response: Promise<T>): Promise
     const now = performance.now();
     const transaction = left.transaction.deref();
     if (transaction?.isOpen !== true) return clearInterval(timer);
-    // Time in the pool's queue doesn't count, because a full pool has its own warning.
+    // While the query waits for a connection of the pool, it doesn't count as stuck. A full pool has its own warning.
     if (waitsForPool(runner)) since = now;
     const stillFor = now - Math.max(since, transaction.root.activeAt ?? 0);
     if (stillFor >= STUCK_MS && !transaction.isBusy && warnings.allows(left.label))

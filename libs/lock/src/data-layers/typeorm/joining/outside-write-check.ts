@@ -28,9 +28,10 @@ export const ENTITY_EVENTS = ['Insert', 'Update', 'Remove', 'SoftRemove', 'Recov
   .concat('broadcastLoadEvent');
 
 /**
- * Runs entity hooks, and marks their async context with the runner of their event. A subscriber may pass `event.manager` to a locked
- * method. After `insert()` or `update()`, that manager has a runner without a transaction. The mark lets writes through that runner pass
- * {@link refusalOfOutsideWrite} with only a warning.
+ * Runs entity hooks such as `afterInsert`, and records their `event.queryRunner` in the async context.
+ *
+ * A subscriber may pass `event.manager` to a locked method. After `insert()` or `update()`, that manager has no transaction, so its writes
+ * would miss the method's transaction. {@link refusalOfOutsideWrite} normally rejects such writes, but only warns if it finds this record.
  */
 export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
   if (sourceOf(runner).subscribers.length === 0 || isJoined(runner)) return broadcast();
@@ -45,9 +46,12 @@ export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
 }
 
 /**
- * Checks a statement that a locked method with a transaction sends on another connection. Returns an error for a write that could have run
- * in the call's transaction, because its runner is older than the call, or belongs to a copy of the data source. Other writes only get a
- * warning, because they would miss an ordinary transaction, too.
+ * Checks a statement that a locked method sends outside its transaction, on another connection. The method's rollback would not undo such a
+ * write.
+ *
+ * - Returns an error if the write could have run in the method's transaction. That is so if its runner was created before the call, or
+ *   belongs to a copy of the data source.
+ * - Logs a warning for other writes, because those would miss an ordinary transaction, too.
  *
  * @param own - the last transaction of the statement's runner
  * @param call - the transaction or savepoint in which the locked method runs
@@ -66,7 +70,8 @@ export function refusalOfOutsideWrite(
     isRunnerLink(link) &&
     link.source.dataSource.driver === record.dataSource.driver &&
     !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
-    // A transaction that the application has begun on that runner is allowed, because it has its own rollback.
+    // The write is allowed if the application has begun a separate transaction for it on purpose. The transaction that `save()` begins by
+    // itself (`SAVE_OUTSIDE`) doesn't count.
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));
   if (!isRefused) {

@@ -27,13 +27,13 @@ import { keyOwnerAround, type KeyOwner } from './manual-transaction-users.js';
 export interface UnjoinedQuery<T> {
   readonly sql: string;
   readonly runner: Runner;
-  /** The transaction on the query's own connection, if there is one. */
+  /** The transaction that is open on the query's runner, if any. Other transactions may surround the query's code on other connections. */
   readonly own: Transaction | undefined;
   readonly send: () => Promise<T>;
   readonly sendOn: SendOn<T>;
 }
 
-/** What TypeORM sends to begin and end a transaction. */
+/** Matches the statements with which TypeORM begins and ends a transaction. Those are never moved to another connection. */
 const CONTROL = /^(?:START|SET|COMMIT|ROLLBACK)\b/;
 
 const USE_MANAGER =
@@ -58,8 +58,8 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Looks for transactions with locks around the running code, and decides whether the query is moved onto the connection of one of them, is
- * rejected, or is sent unchanged.
+ * Sends a query whose code may be inside a transaction with locks on another connection. Depending on that transaction, the query is moved
+ * onto its connection, rejected, or sent unchanged.
  */
 function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
@@ -97,9 +97,11 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Sends the query of a locked call whose key is already held by a transaction around it, which was begun with `startTransaction()`. The
- * query may be moved into that transaction, to see its uncommitted writes. It is not moved if it is also inside another transaction with
- * locks, or if the call may not belong to that transaction. It is then rejected if it would miss those writes.
+ * Sends a query of a locked call whose key is kept locked by an outer transaction from `startTransaction()`. The query may need that
+ * transaction's uncommitted writes, and is then moved onto its connection.
+ *
+ * The move is not allowed if the call is also inside another transaction with locks, or perhaps doesn't belong to the outer transaction. A
+ * query that would miss the writes is then rejected.
  */
 function sendAsBorrower<T>(
   query: UnjoinedQuery<T>,
@@ -117,7 +119,10 @@ function sendAsBorrower<T>(
   });
 }
 
-/** Calls `next` once the library knows which stored functions may write. The database is queried only if that matters for this query. */
+/**
+ * Loads the names of the stored functions that may write, and then calls `next`. With those names, the library can tell whether a `SELECT
+ * my_function()` is a read or a write. The database is queried only if this query or an earlier one may call a function.
+ */
 function withFunctions<T>(
   { sql, runner }: UnjoinedQuery<T>,
   around: ApplicationLink,
@@ -147,41 +152,42 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const { functions = [] } = source;
   const reads = isRead(sql) && !mayCall(sql, functions);
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  // The outer transaction is lost, so the server has already undone its writes. The read has nothing to miss, and stays on its own
-  // connection.
+  // The server has already rolled the outer transaction back, so there are no uncommitted writes that this read could miss. The read stays
+  // on its own connection.
   if (reads && around.transaction.isLost) return send();
-  // If a locked method with a transaction of its own sends the query, the query can't be moved into the outer transaction, because the
-  // method's writes belong to its own. So a read is rejected below if it would miss what the outer transaction has written under the same
-  // key.
+  // The query may come from a locked method that has its own transaction. It must then stay in that transaction, where it can't see the
+  // uncommitted writes of the outer transaction. So a read is rejected below if it needs what the outer transaction has written under one
+  // of the method's lock `keys`.
   const keys = isTransactional && isApplicationLink(own.link) ? own.link.laterKeys : [];
   const hasSettings = withSettings.has(runner);
   const missed = missedKey(sql, hasSettings && reads ? [...keys, ...around.laterKeys] : keys, around);
   if (missed !== undefined) return Promise.reject(missedWritesError(missed));
-  // Inside a locked call, a SELECT that calls a stored function is treated as a possible read. Like any read, it must then see the outer
-  // transaction's writes, even those whose table the library couldn't tell from the SQL.
+  // A SELECT that calls a stored function may be a read or a write. Inside a locked call it is treated as a read, so that it is moved into
+  // the outer transaction whenever it may need that transaction's uncommitted writes.
   const mayRead = !hasSettings && (reads || (isRead(sql) && around.laterKeys.length > 0));
   const isIndependent =
     !mayRead &&
     (hasSettings ||
       (own?.isOpen === true && !isInSaveBesideTransaction()) ||
       around.isSuspended?.() === true);
-  // A write may be blocked if its foreign key refers to a row that the outer transaction has updated. PostgreSQL doesn't wait for such an
-  // update. So foreign keys are ignored there for a write that must stay on its own connection (`isIndependent`).
+  // A write may have to wait if its foreign key refers to a row that the outer transaction has updated. So it counts as needing that
+  // transaction. The exception is a write that can't be moved there (`isIndependent`) on PostgreSQL, where it doesn't wait for such an
+  // update.
   const byForeignKey = !isIndependent || around.family !== 'postgres';
   const isNeeded =
     !isTransactional &&
     !(hasSettings && reads) &&
     needsLockedWrites(source.dataSource, sql, lockedWrites, byForeignKey);
-  // The library can't parse every table name, for example `"order-items"`. Suppose that a locked method without `transaction: true` has
-  // written such a table through the outer transaction's manager. Any later read may need that write, so all reads are moved into the
-  // transaction. Writes are not.
+  // A locked method may have written, in the outer transaction, a table whose name the library can't parse, such as `"order-items"`. Any
+  // later read may need that uncommitted write, so all reads are moved into the outer transaction. This doesn't apply to writes, or to a
+  // method that has its own transaction.
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
-    // The query stays on its own connection, with one exception. A locked method may have read uncommitted rows of a table whose name the
-    // library can't parse, such as `"order-items"`. Its update of that table on another connection is rejected, because values from those
-    // rows could survive a rollback. If the update has a plain table name, it is rejected only if that name is a word in the SQL of the
-    // uncommitted write, as `order` and `items` are here.
+    // The query stays on its own connection, unless it is a write that may store uncommitted values. Example: a locked method has written
+    // `"order-items"` in the outer transaction, and read it back. If it now updates that table on another connection, the values would
+    // survive the outer rollback, so the update is rejected. The library can't parse that table name, so an update of a table `order` or
+    // `items` is rejected, too.
     const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
     if (continued !== undefined) return Promise.reject(uncommittedReadError(continued));
     if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
@@ -198,9 +204,9 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
       throw hasEnded ? independentWriteError(firstKey) : level.refuse(independentWriteError(firstKey));
     });
   }
-  // The query is moved into the outer transaction, and that is recorded. If that transaction's snapshot is outdated, on MySQL and MariaDB,
-  // a read there locks its rows, in any table. So a later update of that table must be moved too, because those locks would block it on
-  // another connection.
+  // The query will be moved into the outer transaction, and is recorded because later queries may have to follow it. That is true even for
+  // a read: on MySQL and MariaDB, a read locks its rows if the transaction's snapshot is outdated. Those row locks would block a later
+  // update on another connection.
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   else noteJoinedWrite(around, own, sql);
   const inside = (text: string): Promise<T> => {
@@ -215,8 +221,8 @@ function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
   for (const frame of levelsAround()) {
     const { transaction } = frame;
-    // The list goes from the inside out. What was begun inside the query's own transaction is dropped, because only the transactions around
-    // it count.
+    // The loop goes from the innermost transaction outwards. So everything that it has collected before `own` was begun inside `own`, and
+    // is dropped. Only the transactions around `own` count.
     if (transaction === own) levels.length = 0;
     else if (transaction.hasLocks && transaction.link.source !== undefined) levels.push(frame);
   }
@@ -238,7 +244,8 @@ function needsLockedWrites(
 ): boolean {
   if (tables === undefined) return false;
   const written = tableWrittenBy(sql);
-  // In a simple write to one table, all other words are columns, so they are not compared with the names of the tables.
+  // The whole SQL is searched for the tables' names, unless it is a simple write such as `UPDATE stock SET price = 1`. There, the other
+  // words are columns, and a column `price` must not be taken for a table `price`.
   if ((written === undefined || /\b(?:SELECT|FROM|USING)\b/i.test(sql)) && tables.areNamedIn(sql))
     return true;
   if (written !== undefined && (tables.has(written) || tables.blocksWriteTo(written))) return true;
@@ -300,8 +307,8 @@ function noteJoinedWrite(around: ApplicationLink, own: Transaction | undefined, 
   const { transaction } = around;
   around.lockedWrites?.note(sql, around.laterKeys);
   if (own?.isOpen !== true) return;
-  // The write belongs to a `save()` with its own transaction, but was moved into the outer transaction, where the save's rollback can't
-  // undo it. So the outer transaction waits for that save, and fails if the save is rolled back.
+  // The write belongs to a `save()` that has begun its own transaction (`own`). But the write was moved into the outer transaction, where a
+  // rollback of `own` can't undo it. So the outer transaction waits for the save, and fails if the save is rolled back.
   const [inner, outer] = [own.level, transaction.level];
   const stopWaiting = transaction.waitFor('a transaction beside it', true);
   own.onEnd(() => {

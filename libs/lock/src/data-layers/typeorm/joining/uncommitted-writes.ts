@@ -26,16 +26,19 @@ export class LockedWrites {
    */
   private readonly unknown = new Set<string>();
   /**
-   * The lock keys under which a read was moved into the transaction as a precaution. An earlier write under the same key had SQL that
-   * didn't show its table, so the read may have needed that write.
+   * The lock keys whose holder may have read uncommitted rows of a table that the library can't name. That is so after a write with
+   * unparsable SQL, such as `UPDATE "order-items" …`, and a later read in the same transaction. {@link mayBeContinuedBy} uses these keys.
    */
   private readonly readUnder = new Set<string>();
   /**
-   * The reads that were moved into the transaction as a precaution, and have locked their rows there. Each is stored as the names in its
-   * SQL, any of which may be a table: see {@link namesIn}.
+   * The reads that the library has moved into the transaction, and that have locked rows there. Those row locks would block a write on
+   * another connection. Each read is stored as the names in its SQL, any of which may be a table: see {@link namesIn}.
    */
   private readonly lockingReads = new Set<string>();
-  /** The reads that call a function, which may turn out to write. Each is stored as the names in its SQL, with the keys that were held. */
+  /**
+   * The SELECTs that call a stored function, until it is known whether that function writes. Maps the names in each SELECT to the lock keys
+   * that were held when it ran.
+   */
   private readonly reads = new Map<string, Set<string>>();
 
   constructor(private readonly family: SqlFamily) {}
@@ -87,9 +90,12 @@ export class LockedWrites {
   }
 
   /**
-   * Whether a write on another connection may store values from uncommitted rows. This concerns an earlier write in the transaction whose
-   * table the SQL didn't show. The result is true if a read under this lock key has seen that earlier write, and both writes may be to the
-   * same table.
+   * Whether `sql`, a write on another connection, may store values that come from this transaction's uncommitted rows. Those values would
+   * survive a rollback. The result is true after these steps under the lock `key`:
+   *
+   * 1. The transaction has written a table whose name the library can't parse, such as `"order-items"`.
+   * 2. A read in the transaction may have seen that write.
+   * 3. `sql` may now write the same table.
    */
   mayBeContinuedBy(sql: string, key: string): boolean {
     if (!this.readUnder.has(key)) return false;
@@ -110,7 +116,7 @@ export class LockedWrites {
     return [...this.tables.keys()].some((table) => table !== undefined && mayRead(sql, table));
   }
 
-  /** Whether a read on another connection may miss what was written under this key. */
+  /** Whether `sql`, a read on another connection, may need uncommitted rows that this transaction has written under this lock key. */
   mayBeMissedBy(sql: string, key: string): boolean {
     return [...this.tables].some(
       ([table, keys]) => keys.has(key) && (table === undefined || mayRead(sql, table)),

@@ -13,7 +13,10 @@ import {
 import { runnerLinkOf } from '../runners/runner-link.js';
 
 /**
- * @param used - the data source of the record, or a proxy or copy of it
+ * The patched `dataSource.createQueryRunner()`. Inside a locked method with a transaction, the new runner shares that transaction's
+ * connection. Inside any other lock, the runner uses the primary instead of a replica.
+ *
+ * @param used - the object on which the method was called: the data source, or a proxy or copy of it
  * @param native - TypeORM's own method, or a wrapper of the application
  * @param isLate - whether the application has added that wrapper after startup
  */

@@ -23,7 +23,12 @@ import { savepointManager } from '../runners/savepoint-entity-manager.js';
 
 type Work = (manager: Manager) => Promise<unknown>;
 
-/** @param request - the arguments of `transaction()`: its callback, perhaps after an isolation level */
+/**
+ * The patched `manager.transaction()`. It begins an ordinary transaction that the library tracks, or a savepoint if the code must stay
+ * inside an open transaction.
+ *
+ * @param request - the arguments of `transaction()`: its callback, perhaps after an isolation level
+ */
 export function runTransaction(
   manager: Manager,
   native: ManagerMethod,
@@ -39,8 +44,8 @@ export function runTransaction(
         request.with(request.indexOf(work), inside),
       ),
     );
-  // On databases other than PostgreSQL, MySQL and MariaDB, query runners are not patched, so the library sees the transaction only through
-  // its callback.
+  // `family` is undefined for databases other than PostgreSQL, MySQL and MariaDB. The library doesn't see their queries, so it tracks the
+  // transaction only by wrapping its callback.
   if (record.family === undefined)
     return new Transaction({ source: record, begunBy: 'application' }).ending.runInCallback(begin, work);
   const afresh = (): Promise<unknown> =>
@@ -80,9 +85,9 @@ function transactionAround(manager: Manager, record: DataSourceRecord): HandleTa
  * Runs the callback of a `transaction()` in a savepoint. If the outer transaction was committed first, this calls `afresh` instead, which
  * begins an ordinary transaction.
  *
- * @param isOfSource - whether the manager has no runner, as in `dataSource.transaction()`, so that TypeORM would create one. Subscribers
- *   then see a new runner here too, and get its commit event at the call's end, unless they may already have collected events on the outer
- *   transaction's runner (`hasEvents`).
+ * @param isOfSource - true for `dataSource.transaction()`, for which plain TypeORM would create a new query runner. Subscribers then get a
+ *   new runner here too, and its commit event comes at the locked call's end. The exception is if they may already have collected events on
+ *   the outer transaction's runner, because the events must stay in order.
  */
 async function runNested(
   around: HandleTarget,
@@ -96,8 +101,9 @@ async function runNested(
   const { createJoinedRunner, dataSource } = link.source;
   const needsRunner =
     isOfSource &&
-    // If the application has begun the outer transaction, the callback gets a new runner even without subscribers. The callback may also
-    // use the application's own runner, whose queries must keep their own session settings, such as a tenant id.
+    // The nested transaction needs its own runner if subscribers will see it, or if the application has begun the outer transaction. In
+    // that second case, the callback may also query through the outer runner. Two runners let the library give each query the right session
+    // settings, such as a tenant id.
     (dataSource.subscribers.length > 0 || link.begunBy === 'application') &&
     transaction.isOpen &&
     !link.hasWrappedEnd &&

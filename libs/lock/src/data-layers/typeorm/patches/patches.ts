@@ -191,8 +191,10 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   ...Object.fromEntries(ENTITY_EVENTS.map((name) => [name, patchOfHooks])),
 
   /**
-   * Marks the async context of `beforeUpdate` hooks with their runner, as `patchOfHooks` does. It also rejects a `save()` that would undo
-   * another session's change: see `stale-saves/stale-save-check.ts`.
+   * Rejects a `save()` that would undo another session's change: see `stale-saves/stale-save-check.ts`.
+   *
+   * Like all entity hooks, `beforeUpdate` also gets its `event.queryRunner` recorded in the async context. So a locked method that the hook
+   * calls may write through that runner.
    */
   broadcastBeforeUpdateEvent(broadcast, request: UpdateEvent, { queryRunner }) {
     const broadcasting = asEntityHooks(queryRunner, () => broadcast(...request));
@@ -201,9 +203,11 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   },
 
   /**
-   * Records the values of loaded entities before `@AfterLoad()` changes them, for the check that no `save()` undoes another session's
-   * change. This also marks the async context of `afterTransactionCommit` and `afterTransactionRollback` with their runner, as
-   * `patchOfHooks` does.
+   * Records the values of loaded entities before `@AfterLoad()` changes them. With those, the library later detects a `save()` that would
+   * undo another session's change.
+   *
+   * For `afterTransactionCommit` and `afterTransactionRollback`, this records `event.queryRunner` in the async context. So a locked method
+   * that the hook calls may write through that runner.
    */
   broadcast(broadcast, request: [string, EntityMetadata, object[]], { queryRunner }) {
     const [event, metadata, entities] = request;

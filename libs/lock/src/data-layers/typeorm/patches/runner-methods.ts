@@ -24,8 +24,9 @@ type Native<T> = (runner: Runner, sql: string) => Promise<T>;
 let isAroundCallback = false;
 
 /**
- * Calls TypeORM's own `transaction()`, and sets a flag so that the patched `startTransaction()` knows that the application hasn't called it
- * directly. Such a transaction needn't be recorded in the caller's async context, because locked calls find it through its callback.
+ * Calls TypeORM's own `transaction(callback)` with a flag set. By that flag, the patched `startTransaction()` knows that TypeORM is
+ * calling, and not the application. Only a direct call by the application must be recorded in the caller's async context. With a callback,
+ * the library sees which code runs inside the transaction anyway.
  */
 export function aroundCallback<T>(begin: () => T): T {
   isAroundCallback = true;
@@ -62,7 +63,7 @@ export function noteBegin(
   return link;
 }
 
-/** If a locked call has taken its connection with this runner, returns that call's transaction. */
+/** Returns the transaction of a locked call, if `runner` is the one that has taken that call's connection from the pool. */
 function callOf(runner: Runner): Transaction | undefined {
   const transaction = handleRegistry.get(runner)?.transaction;
   return transaction?.begunBy === 'lock' ? transaction : undefined;
@@ -93,8 +94,8 @@ export function sendQuery(
     return native(runner, sql);
   }
   const route = (): Promise<unknown> => {
-    // A runner that shares the connection of a lock's transaction has already checked and queued this query, so it is sent at once. The
-    // exception is while a transaction from `startTransaction()` keeps a lock, because the query may need that transaction's writes.
+    // A query in a locked call's own transaction has already been checked, and is sent at once. The exception is while another transaction,
+    // from `startTransaction()`, keeps a lock. The query may need that transaction's uncommitted writes, so it takes the longer path below.
     if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
     const own = applicationLinkOf(sender);
     if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
@@ -114,8 +115,8 @@ export function sendQuery(
   const end = plainEndOf(sql, family);
   if (end === 'ROLLBACK') return route();
   if (end === undefined) {
-    // If a locked method sends this query, the runner's transaction keeps the method's locks from now on. That needn't be awaited here,
-    // because such a lock can't end before the transaction does.
+    // If a locked method sends this query in the application's transaction, the method's locks now last until that transaction ends. The
+    // promise needn't be awaited here, because the locks can no longer be released before then.
     void own?.keepLocksOfOutsideCalls()?.catch(() => undefined);
     return sendToGate(sent, route);
   }
@@ -145,8 +146,8 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   const link = applicationLinkOf(runner);
   if (link === undefined) return release();
   const { isCommitted, isUnderLock, root } = link.transaction;
-  // The runner's reference to its finished transaction is replaced. V8 keeps TypeORM's runners in memory for long, and keeping the
-  // transaction with them costs 10 microseconds per transaction.
+  // The released runner stops referring to its finished transaction, so that the transaction can be garbage-collected. V8 keeps TypeORM's
+  // runners in memory for long, and keeping their transactions too costs 10 microseconds per transaction.
   if (isCommitted && !isUnderLock && root.isForgotten) registerTarget(runner, COMMITTED);
   warnIfLeftOpen(runner);
   const returnToPool = (): Promise<void> => {
@@ -157,8 +158,8 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
 }
 
 /**
- * An empty, committed transaction. A released runner refers to this one instead of its own, if that was committed without a lock, so that
- * its own can be garbage-collected.
+ * A shared placeholder for any transaction that was committed without a lock. A released runner refers to this placeholder, so that its
+ * real transaction can be garbage-collected.
  */
 const COMMITTED: HandleTarget = { transaction: new Transaction({ begunBy: 'application' }) };
 void COMMITTED.transaction.end(true);

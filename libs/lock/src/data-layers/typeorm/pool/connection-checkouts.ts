@@ -48,8 +48,8 @@ export class HookFailure extends Error {
 }
 
 /**
- * What a call of `typeormLock()` brings from its wait in `ConnectionGate`: its position in the pool's queue, and its right to use one of
- * the `maxConnections`.
+ * What a call of `typeormLock()` needs to take a connection, after it has waited for its key in memory. `position` is its place in the
+ * pool's queue, and `permit` is its right to use one of the `maxConnections`.
  */
 export interface Admission {
   readonly position: PoolQueuePosition;
@@ -126,8 +126,8 @@ export class Checkouts {
   }
 
   /**
-   * Whether a call that holds a lock in another store, such as Redis, may move ahead in the pool's queue. Such calls may do so only while
-   * they use at most half of the pool, so that a backlog of hot keys can't starve later queries.
+   * Whether a call that has waited for its lock elsewhere, such as in Redis, may make up that time by moving ahead in the pool's queue.
+   * That is allowed only while locked calls use at most half of the pool, so that they can't starve other queries.
    */
   private get mayOvertake(): boolean {
     if (this.used.size > MAX_OVERTAKING_CALLS) return false;
@@ -137,9 +137,10 @@ export class Checkouts {
   }
 
   /**
-   * How many milliseconds the running call may be delayed so that the pool's last connection stays free. The call may already hold a lock
-   * in another store, whose `holdAtMost` keeps running during that delay. A call isn't delayed at all if it was started by a call that has
-   * a connection, because the last connection is kept for such work.
+   * How many milliseconds the running call may be delayed to keep the pool's last connection free.
+   *
+   * The delay is a small share of the call's `holdAtMost`, because the call may already hold its lock, for example in Redis. There is no
+   * delay if another call that has a connection has started this one, because the last connection is kept for such work.
    */
   private maxReserveWait(wait: WaitLimit): number {
     if (startingCall(this.record.pool) !== undefined) return 0;
@@ -180,19 +181,18 @@ export class Checkouts {
   }
 
   /**
-   * Releases a runner, once the promise `usable` says that the pool can take the connection. Never rejects, because the transaction is
-   * over.
+   * Returns a runner's connection to the pool, after the promise `usable` has resolved. Never rejects, because the transaction is over.
    *
-   * @param admitNext - lets the next call request a connection. If the pool is overloaded, that call must be in the pool's queue before
-   *   this release, so that it can get this connection.
+   * @param admitNext - lets the next waiting locked call request a connection. If the pool is overloaded, this is called before the
+   *   release, so that the next call is in the pool's queue in time to get this connection.
    */
   private async release(runner: Runner, usable?: Promise<unknown>, admitNext?: () => void): Promise<void> {
     if (usable !== undefined) await usable;
     const { dataSource } = this.record;
     if (admitNext !== undefined && (poolQueueOf(dataSource)?.length ?? 0) > 0) {
       if (!hasIdleConnection(dataSource)) admitNext();
-      // If `pg` has idle connections, it serves its queue in the next tick. A release now would serve the queue sooner, and the pool's
-      // listeners would then run in this call's async context.
+      // The release waits for one pass of the event loop. If `pg` has idle connections, it hands them to waiting requests in the next tick.
+      // A release now would make `pg` do that at once, and the pool's listeners would run in this call's async context by mistake.
       await nextImmediate();
     }
     try {
@@ -234,8 +234,8 @@ const POOL_WATCH_MS = 200;
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**
- * A locked call may be moved ahead in the pool's queue, to make up for the time that it has waited for its lock. That stops above this many
- * calls, because each move rebuilds the queue, which would take quadratic time.
+ * A locked call may be moved ahead in the pool's queue, to make up for the time that it has waited for its lock. If more calls than this
+ * use or await a connection, no call is moved. Each move rebuilds the queue, so many moves would take quadratic time.
  */
 const MAX_OVERTAKING_CALLS = 500;
 

@@ -41,7 +41,10 @@ export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
   private readonly permitWaiters = new AdmissionQueue();
   private used = 0;
-  /** How many of the calls that may use one of the `maxConnections` have got their connection from the pool. */
+  /**
+   * How many locked calls have a connection from the pool right now. A call that was let through but still waits for the pool doesn't
+   * count.
+   */
   private connected = 0;
   /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
   private readonly nesting = new Map<object, number>();
@@ -57,7 +60,7 @@ export class ConnectionGate {
     return this.queues.get(name)?.queueLength ?? 0;
   }
 
-  /** Whether the first call of a queue has no connection, while calls wait for one of the `maxConnections`. */
+  /** Whether this lock's calls are held up by `maxConnections`: the first call in its queue has no connection, and the limit is reached. */
   lacksPermit(name: string): boolean {
     return this.permitWaiters.size > 0 && this.isConnecting(name);
   }
@@ -75,7 +78,7 @@ export class ConnectionGate {
     return this.queues.get(name)?.stage === 'queued';
   }
 
-  /** Whether the first call in this queue has no connection yet, and other calls wait behind it. */
+  /** Whether calls are queued for this lock behind a first call that is still waiting for a connection. */
   waitsBehindConnecting(name: string): boolean {
     return this.waiting(name) > 0 && this.isConnecting(name);
   }
@@ -91,7 +94,7 @@ export class ConnectionGate {
     return this.queueOf(name).enter(request);
   }
 
-  /** {@link enter} without a wait. */
+  /** Makes the call first in its lock's queue if that needs no wait, and returns whether it did. See {@link enter}. */
   tryEnter(name: string): boolean {
     return this.queueOf(name).tryEnter();
   }
@@ -116,9 +119,9 @@ export class ConnectionGate {
   }
 
   /**
-   * Call this when a call's `waitTime` has ended in the queue. It may be too early to report a busy lock, because the first call in the
-   * queue may have no connection yet, and may never get the lock. So this waits until the first call has a connection, and resolves to its
-   * stage. It resolves to undefined if the caller has become the first call itself.
+   * Finds out why a call's `waitTime` has ended in a lock's queue: the lock may be busy, or the first call in the queue may just lack a
+   * connection. So this waits until the first call has a connection, and resolves to how far that call has come. It resolves to undefined
+   * if the waiting call has become first itself.
    *
    * @throws {ResponseTimeout} no connection came in time.
    */
@@ -203,8 +206,11 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits until a call may take a connection, or until the call ahead of it has one, and explains a timeout. `waitTime: 0` only means
-   * "don't wait for a holder", so such a call may wait for `connectionWaitTime` here. Any other `waitTime` limits this wait, too.
+   * Waits for `connected`, which resolves when this call may take a connection, or when the call ahead of it has one. A timeout throws an
+   * error that names the likely cause.
+   *
+   * The call's `waitTime` limits this wait, unless it is 0. `waitTime: 0` only means "don't wait for the lock's holder", so such a call may
+   * wait for `connectionWaitTime` here.
    */
   private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
     const isWithin = (limit: number): Promise<boolean> =>

@@ -21,9 +21,9 @@ export class EndedConnection {
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // A hook such as `afterTransactionCommit` may need a second connection while the pool is full. This connection is then given up: at
-    // once if locked calls fill the pool, and otherwise after the pool has stood still for a few seconds. The connection is ended instead
-    // of released, because the hook may not have reset its session settings yet.
+    // Frees this connection's place in the pool, if a hook such as `afterTransactionCommit` waits for a second connection while the pool is
+    // full. This is called at once if locked calls fill the pool, and otherwise after a few seconds without progress. The connection is
+    // closed instead of reused, because the hook may not have reset its session settings yet.
     call.giveUpConnection = () => {
       if (this.loans > 0) return;
       source.warnOnce(CONNECTION_GIVEN_UP_WARNING);
@@ -48,7 +48,7 @@ export class EndedConnection {
     return runner;
   }
 
-  /** Ends a loan of {@link lend}. Returns false if the runner is not the one of this connection. */
+  /** Records that a subscriber has finished with the runner that it got from {@link lend}. Returns false for any other runner. */
   takeBack(runner: object): boolean {
     if (runner !== this.connection.runner) return false;
     this.loans -= 1;

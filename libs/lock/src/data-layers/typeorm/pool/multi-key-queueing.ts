@@ -1,8 +1,8 @@
 import type { ConnectionGate } from './connection-gate.js';
 
 /**
- * A call with several keys is first in the in-process queue of each key before it takes a connection. From then on, it keeps its place for
- * a key that it has not requested yet only for this long. The time is short, because that key may be free, and other calls wait behind it.
+ * How long a call with several keys may block the in-process queue of a key that it has not yet requested from the database. The time
+ * starts when the call gets its connection. It is short, because that key may be free, and other calls wait for it behind this one.
  */
 const MAX_UNUSED_TURN_MS = 100;
 
@@ -25,7 +25,7 @@ export class LaterKeyTurns {
   private readonly names = new Set<string>();
   private timer: NodeJS.Timeout | undefined;
 
-  /** @param first - the name of the call's first lock, in whose queue the call is already first */
+  /** @param first - the name of the first lock that the call will take. The call is already at the head of that lock's in-process queue. */
   constructor(
     private readonly gate: ConnectionGate,
     private readonly first: string,

@@ -2,19 +2,16 @@ import { AdmissionQueue } from './admission-queue.js';
 import { ResponseTimeout, type WaitLimit } from '../internals/call-wait-limit.js';
 
 /**
- * Makes the locked calls that have a transaction leave the last connection of their pool free. A call may await work outside its
- * transaction, as in `await outsideLocks(…)`. If calls had all connections, that work would wait for ever.
+ * Keeps the pool's last connection free of locked calls with a transaction. Such a call may await work that needs another connection, as in
+ * `await outsideLocks(…)`. If locked calls had all connections, that work would wait for ever.
  *
- * The reserve only delays a call, and never fails it. In these cases, a call requests the last connection anyway, and still has all of its
- * wait time:
+ * This only delays a call, and never fails it or uses up its wait time. A call requests the last connection anyway in these cases:
  *
- * - No other call has ended for a while. The other calls may be long, or may be waiting for this one.
- * - The call has waited here for as long as it may.
- * - A call that has a connection has started this call. It doesn't wait at all then, because the reserve is meant for such work.
- *
- * "A while" is five seconds, or a third of the `waitTime` if that is shorter. A call may wait here for its `waitTime`, which is the
- * decorator's with `typeormLock()`, and otherwise that of `typeormTransactions()`. The call waits at most a tenth of its `holdAtMost`,
- * because with `redisLock()` or `sqlLock()` it already holds its lock.
+ * - No other call has ended for five seconds, or for a third of the `waitTime` if that is shorter. The others may be waiting for this call.
+ * - The call has waited here for its `waitTime`. With `typeormLock()` that is the decorator's option, and otherwise the option of
+ *   `typeormTransactions()`.
+ * - The call has waited here for a tenth of its `holdAtMost`. With `redisLock()` or `sqlLock()`, it already holds its lock while it waits.
+ * - Another call that has a connection has started this call. The last connection is meant for such work, so there is no delay.
  */
 export class PoolReserve {
   private readonly waiters = new AdmissionQueue();

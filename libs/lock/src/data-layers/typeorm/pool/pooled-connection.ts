@@ -154,8 +154,8 @@ export class PooledConnection {
   }
 
   /**
-   * Cancels a wait for a row that has lasted too long, so that the server replies "busy". The cancellation doesn't extend the timeout for a
-   * server that is silent.
+   * Cancels a statement that has waited too long for a locked row, so that the server replies "busy". If the server doesn't respond at all,
+   * the statement still fails at its original timeout.
    */
   private async endRowWait<T>(response: Promise<T>, limit: number): Promise<T> {
     const cancel = this.database.dialect.adminStatements.cancelRowWait?.(this.tag);
@@ -195,8 +195,8 @@ export class PooledConnection {
     return script({
       tag: this.tag,
       runAside: (statements) => {
-        // While these statements run on a second connection, the server has nothing to respond to on this one. So this connection's timeout
-        // is postponed for that time.
+        // `runAside` sends statements on a second connection. This connection is silent meanwhile, which must not count as a timeout. So
+        // `respondedAt` is set to a time in the future.
         this.respondedAt = performance.now() + SECOND_CONNECTION_TIMEOUT_MS;
         return this.database
           .runOnPoolOrSpare(statements, SECOND_CONNECTION_TIMEOUT_MS, SECOND_CONNECTION_POOL_WAIT_MS)

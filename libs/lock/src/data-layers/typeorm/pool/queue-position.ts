@@ -3,14 +3,14 @@ import { hasIdleConnection, poolQueueOf, type PoolQueue } from '../internals/poo
 import type { Source } from '../internals/private-members.js';
 
 /**
- * The entries that locked calls have added to the pool's queue of connection requests. When a later locked call is moved forward in that
- * queue, it never passes one of these.
+ * The connection requests in the pool's queue that come from locked calls. The library moves a locked call forward in that queue, to make
+ * up for its wait for the lock, but never past one of these requests.
  */
 const callRequests = new WeakSet<object>();
 
 /**
- * The requests in the pool's queue that a locked call has already been inserted directly before. A call that must alternate with other
- * requests doesn't pass these, so that they don't starve.
+ * The connection requests in the pool's queue that a locked call has already been moved directly in front of. Calls whose lock is in
+ * another store, such as Redis, don't pass such a request again, so that it can't starve.
  */
 const overtaken = new WeakSet<object>();
 
@@ -24,11 +24,17 @@ const overtaken = new WeakSet<object>();
  */
 export class PoolQueuePosition {
   readonly arrivedAt = performance.now();
-  /** The request that was last in the pool's queue when the call arrived. */
+  /**
+   * The connection request that was last in the pool's queue when the locked call arrived. The call's own request is later inserted behind
+   * it.
+   */
   private predecessor: object | undefined;
   private isRecorded = false;
 
-  /** @param alternates - whether calls must alternate with other requests, so that at most one call is inserted before each request */
+  /**
+   * @param alternates - whether the call must not be moved in front of a connection request that another locked call was already moved in
+   *   front of. Locked calls then alternate with the other requests in the pool's queue.
+   */
   private constructor(
     private readonly source: Source,
     private readonly alternates: boolean,
@@ -40,18 +46,22 @@ export class PoolQueuePosition {
   }
 
   /**
-   * The position for a call that is about to wait for its lock in another store, such as Redis. No `maxConnections` limits such calls, so
-   * they alternate with other requests. The position is recorded after all pending microtasks, because an earlier un-awaited `update()`
-   * needs those to reach the pool.
+   * Remembers the end of the pool's queue for a call that is about to wait for its lock in another store, such as Redis. Such calls later
+   * alternate with other requests in that queue, because no `maxConnections` keeps them from filling the pool.
+   *
+   * The position is recorded after all pending microtasks, so that an earlier un-awaited `update()` reaches the queue first.
    */
   static beforeOtherStore(source: Source): PoolQueuePosition {
     const position = new PoolQueuePosition(source, true);
-    // `process.nextTick` alone could run before the pending microtasks.
+    // This records the position after all pending microtasks have run. `process.nextTick` alone could run before them.
     queueMicrotask(() => process.nextTick(() => position.record()));
     return position;
   }
 
-  /** The position that the running call has got from {@link beforeOtherStore}. */
+  /**
+   * The place in the pool's queue that was remembered for the running call before it waited for its lock in another store, such as Redis.
+   * Undefined if there is none: see {@link beforeOtherStore}.
+   */
   static ofRunningCall(source: Source): PoolQueuePosition | undefined {
     const position = callsAround().at(0)?.placeInPool;
     return position instanceof PoolQueuePosition && position.source === source && position.isRecorded
@@ -73,7 +83,8 @@ export class PoolQueuePosition {
     if (queue?.length !== others + 1) return connecting;
     const own = queue.pop() as object;
     callRequests.add(own);
-    // If no request has come since the call's arrival, the end is the right position, and a long queue need not be rebuilt.
+    // The request stays at the end of the queue if a connection is idle, or if no other request has come since the call arrived. That
+    // avoids rebuilding a long queue.
     if (hasIdleConnection(this.source) || lastOf(queue) === this.predecessor) {
       queue.push(own);
       return connecting;

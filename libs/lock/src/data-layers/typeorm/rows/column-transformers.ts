@@ -8,7 +8,9 @@
 import type { ValueTransformer } from 'typeorm';
 import { attempt } from '../../../utils/provider-proxies.js';
 
-/** The same type as `ColumnValueReader` in `column-values.ts`. */
+/**
+ * Parses a text as a column's value, or returns undefined if it can't be one. The same type as `ColumnValueReader` in `column-values.ts`.
+ */
 type Reader = (text: string) => string | undefined;
 
 /**
@@ -24,23 +26,26 @@ export function transformingReader(
 ): Reader {
   const store = (value: unknown): string | undefined => {
     const stored = transformers.reduce((last, each): unknown => each.to(last), value);
-    // The transformer's result is parsed again, because a number is put into the SQL without quotes.
+    // The transformer's result is validated with `read`, because a numeric column's value is later put into the SQL without quotes.
     return ['string', 'number', 'bigint'].includes(typeof stored) ? read(String(stored)) : undefined;
   };
   const load = (stored: string): unknown =>
     attempt(() => transformers.reduceRight((last, each): unknown => each.from(last), asLoaded(stored)));
 
   /**
-   * Whether the stored value belongs to another row than the key means. That shows if it loads as another property value, such as
-   * `'closed'` for the segment `1`, or `true` for `2`. If it loads as an object, nothing can be said, and the result is false.
+   * Detects that a transformer has mapped a key's segment (`value`) to the wrong row. It passes the `stored` value back through `from()`,
+   * and checks whether that gives something else, such as `'closed'` for the segment `1`, or `true` for `2`. An object can't be compared,
+   * and gives false.
    */
   const isOtherRow = (value: string, stored: string): boolean => {
     if (stored === value) return false;
     const loaded = load(stored);
-    // A loaded string may still mean the same row, if it is another spelling, such as upper case, or has a prefix.
+    // `from()` has returned a string, which may be just another spelling of the key's segment, such as upper case, or with a prefix. So the
+    // string means another row only if it is no valid value of the column, and doesn't contain the segment.
     if (typeof loaded === 'string') return read(loaded) === undefined && !loaded.includes(value);
     const number = Number(value);
-    // A segment that is no number may still be another spelling of a number, such as `123-456`, or of the stored text.
+    // A segment that is not a number may still name the right row. It may be a formatted number, such as `123-456`, or differ from the
+    // stored text only in case.
     const isSpelling = /\d/.test(value) || stored.toLowerCase() === value.toLowerCase();
     if (Number.isNaN(number) && isSpelling && typeof loaded !== 'boolean') return false;
     return ['number', 'bigint', 'boolean'].includes(typeof loaded) && Number(loaded) !== number;

@@ -55,10 +55,12 @@ export class DeferredRowLock {
   }
 
   /**
-   * Returns a function that sends `join`, the statements that lock the key in an open transaction. If they get the key, the function then
-   * locks the entity's row. Its results are those of `join`.
+   * Returns a function that locks a key in an open transaction, and then locks the entity's row. The function resolves to the results of
+   * `join`.
    *
-   * @param unreserve - the statement that cancels the `holdAtLeast` which `join` has written. It is sent if the row is not locked.
+   * @param join - the statements that lock the key
+   * @param unreserve - with `holdAtLeast`, `join` also reserves the key for that time. This statement cancels the reservation, and is sent
+   *   if the row was not locked.
    */
   lockAfter(join: Statements, params: () => LockParams, unreserve: string | undefined): Script {
     return async (connection) => {

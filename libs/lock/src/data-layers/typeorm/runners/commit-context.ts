@@ -7,14 +7,16 @@ import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 
 /**
- * Captures the async context in which a locked method calls `commitTransaction()` on a query runner of its own. That commit only releases a
- * savepoint, so subscribers get its event later, after the locked call's real end. They may have collected their own events in that async
- * context. So the returned function runs the broadcast with the application's values of that context, but outside its transactions, which
- * are over by then. The library treats the broadcast like any other `afterTransactionCommit` hook of the call.
+ * Captures the async context in which a locked method commits a query runner of its own, for the subscribers' commit event.
  *
- * The event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone. There is no event if
- * the database never responded to the commit. The event names the method's runner, which is inactive by then, and comes before the call's
- * own event.
+ * That commit only releases a savepoint, so the event is sent later, when the locked call has really ended. Subscribers may keep collected
+ * events in the async context, so the returned function sends the event in the captured one. It leaves that context's transactions, which
+ * are over by then.
+ *
+ * - The event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone.
+ * - There is no event if the database never responded to the commit.
+ * - `event.queryRunner` is the method's runner, which is inactive by then.
+ * - The event comes before that of the call's own transaction, and its hooks are treated like the call's own.
  */
 export function captureCommitContext(record: DataSourceRecord): Placement {
   const context = new AsyncResource('DistributedLockCommit');

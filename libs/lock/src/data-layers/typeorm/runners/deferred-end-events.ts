@@ -18,9 +18,9 @@ export interface RunnerCommit {
 
 interface DeferredEnd extends RunnerCommit {
   /**
-   * If the locked call runs inside a transaction of the application: the `transactionDepth` that this transaction's runner had at the
-   * commit. The library doesn't track a nested `startTransaction()` on that runner as a `Level`. So only the depth shows whether a later
-   * nested rollback undoes this commit.
+   * TypeORM's `transactionDepth` of the application's transaction around the locked call, at the time of this inner commit. If the
+   * application later rolls back to a smaller depth, that undoes the commit. Only the depth shows this, because the library doesn't track a
+   * nested `startTransaction()` on the application's runner.
    */
   depth: number;
   isUndone: boolean;
@@ -35,9 +35,9 @@ export class DeferredEndEvents {
   private readonly ends: DeferredEnd[] = [];
 
   /**
-   * @param isOwnFirst - whether subscribers get the real transaction's event before the held-back ones, because they have collected older
-   *   events on its runner. It must return false if the real transaction's hooks may have to reset a session setting, such as `SET
-   *   app.tenant_id`, because those hooks must be the last to use the connection.
+   * @param isOwnFirst - decides the order of the commit events. If true, the real transaction's event comes before the delayed events of
+   *   inner transactions, because subscribers have collected older events on its runner. It must be false if the real transaction's hooks
+   *   may reset a session setting, such as a tenant id, because those hooks must then run last.
    */
   constructor(private readonly isOwnFirst: () => boolean) {}
 
@@ -46,8 +46,9 @@ export class DeferredEndEvents {
   }
 
   /**
-   * Called when a nested transaction of the application's runner has ended, and left the runner at this depth. If it was rolled back, the
-   * commits inside it are undone, and subscribers will get `afterTransactionRollback` for them.
+   * Called when the application has ended a nested transaction around a locked call. `depth` is TypeORM's `transactionDepth` afterwards. A
+   * rollback also undoes the inner commits whose events are still held back here, so subscribers will get `afterTransactionRollback` for
+   * those.
    */
   noteNestedEnd(event: EndEvent, depth: number): void {
     for (const end of this.ends) {

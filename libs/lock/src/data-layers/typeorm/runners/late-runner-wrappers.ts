@@ -76,8 +76,9 @@ export function queueWrappedQuery(runner: JoinedRunner): void {
 }
 
 /**
- * Returns the `query` method with which `host`, the runner that has the transaction's connection, sends a query on behalf of `sender`. If
- * the application has wrapped the `query` of both runners after startup, the host's wrapper is left out, so that it doesn't run twice.
+ * Returns the `query` method to call when one runner (`sender`) sends a query through the runner that has the connection (`host`). That is
+ * usually `host.query`. But if the application has wrapped `query` on both runners after startup, its wrapper would run twice. So the
+ * host's earlier method is returned then.
  */
 export function queryOfHost(host: Runner, sender: JoinedRunner): Runner['query'] {
   return (queued.has(sender) ? earlyMethods.get(host)?.query : undefined) ?? host.query;

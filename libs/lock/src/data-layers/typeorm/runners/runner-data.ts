@@ -20,8 +20,8 @@ export type Data = Record<PropertyKey, unknown>;
  */
 export class InheritedData {
   /**
-   * A copy of `data` of the runner that took the connection, from before any subscriber has run, so it contains no collected events.
-   * Undefined if the application's wrappers have stored nothing there.
+   * The values, such as a tenant id, that the application's wrappers have put into `queryRunner.data` when the connection was taken. They
+   * are copied before any subscriber runs, so that they include no events that subscribers collect there. Undefined if there are no values.
    */
   private wrapperValues: Data | undefined;
   private valuesAfterStart: Data | undefined;
@@ -36,8 +36,9 @@ export class InheritedData {
   }
 
   /**
-   * Records the values that a wrapper of `connect()` adds to `data`. The application's own runner may connect only during its BEGIN, which
-   * is between `beforeTransactionStart` and `afterTransactionStart`.
+   * Records the values, such as a tenant id, that the application's wrapper of `connect()` adds to `host.data`, so that runners inside a
+   * locked method inherit them. TypeORM may call `connect()` only when it sends the BEGIN, so this compares `data` before and after that
+   * statement.
    */
   noteConnect(host: Runner, begin: Promise<unknown>): void {
     const known = { ...host.data };
@@ -55,9 +56,11 @@ export class InheritedData {
   }
 
   /**
-   * Creates the `data` of a runner that is created inside a locked method. It starts from the `data` of a throwaway runner that has passed
-   * the application's wrappers of `createQueryRunner()`. Only a new runner shows whether those wrappers give each runner new objects, or
-   * give all runners the same ones.
+   * Returns the initial `queryRunner.data` for a runner that is created inside a locked method. It has the values, such as a tenant id,
+   * that the application's wrappers put there.
+   *
+   * A wrapper of `createQueryRunner()` may give each runner new objects, which must not be shared. So this takes the `data` of a new
+   * throwaway runner, and copies only the missing values from the runner that has the connection.
    */
   newData(): object {
     if (this.wrapperValues === undefined) return {};
@@ -67,16 +70,18 @@ export class InheritedData {
   }
 
   /**
-   * Called before `beforeTransactionStart` of a `runner` that begins a transaction inside a locked method. Copies to it the properties that
-   * the application has added to `host`, the runner that has the connection. Objects are left out, because they may be lists of events.
+   * Copies the application's custom properties, such as `runner.tenantId`, from `host`, which has the connection, to a `runner` inside a
+   * locked method. This happens before that runner's `beforeTransactionStart`, so that subscribers find them. Objects are not copied,
+   * because they may be lists of collected events.
    */
   passProperties(host: Runner, runner: Runner): void {
     copyValues(host, runner, this.properties);
   }
 
   /**
-   * Called after `afterTransactionStart` of a runner inside a locked method. Copies the values that its `data` still lacks from the runner
-   * that has the connection. Such values come from the application's wrapper of `startTransaction()`, which has run only for that runner.
+   * Completes the `data` of a runner that has begun a transaction inside a locked method, after its `afterTransactionStart`. The
+   * application's wrapper of `startTransaction()` may add values to `data`, but has run only for the runner that took the connection. So
+   * the missing values are copied from there.
    */
   passLateValues({ data }: Runner): void {
     if (this.valuesAfterStart !== undefined) copyValues(this.valuesAfterStart, Object(data) as Data);
@@ -107,8 +112,9 @@ export function isSave(node: TreeNode): node is RunningSave {
 }
 
 /**
- * Marks the async context of a `save()` or `remove()` that begins its own transaction on another connection, while its code is inside a
- * transaction that the application began.
+ * An async-context marker for a `save()` or `remove()` that runs on another connection than the application's transaction around it.
+ * TypeORM begins a transaction for such a save. The marker shows that the application hasn't asked for that transaction, so the save's
+ * writes may still be moved into the outer one.
  */
 export const SAVE_BESIDE_TRANSACTION: TreeNode = { kind: 'step', isOver: false };
 
@@ -117,15 +123,15 @@ export function isInSaveBesideTransaction(): boolean {
 }
 
 /**
- * Marks the async context of a `save()` or `remove()` that may begin its own transaction, and for which {@link SAVE_BESIDE_TRANSACTION}
- * doesn't apply. `isOver` is true from the start, so that timers which subscribers start don't keep this marker in their context.
+ * An async-context marker for an ordinary `save()` or `remove()` that may begin its own transaction. {@link isSaveOwnCode} looks for it.
+ * `isOver` is true from the start, so that a timer which a subscriber starts doesn't keep the marker in its context.
  */
 export const STANDALONE_SAVE: TreeNode = { kind: 'step', isOver: true };
 
 /**
- * Whether the running code is TypeORM's own code of a `save()` or `remove()` that begins its own transaction. The patched
- * `startTransaction()` records that transaction in the async context. Inside a save, that record can't leak to the application's calling
- * code.
+ * Whether TypeORM's `save()` or `remove()` is running right now, and not code of the application. The patched `startTransaction()` asks
+ * this when it records a transaction in the async context. Such a record can leak into the caller's context, but not if the caller is
+ * `save()`.
  */
 export function isSaveOwnCode(): boolean {
   const node = currentFrame()?.node;
@@ -143,8 +149,9 @@ export function exposeSaveData(save: RunningSave, on: Runner, data: object): voi
   if (showing.has(on)) return;
   showing.add(on);
   const own = { data: on.data };
-  // Only the innermost running save counts. If a subscriber calls `save()` on a repository, plain TypeORM would give that save a runner of
-  // its own, without the outer save's data.
+  // Returns the object that has the `data` for the running code: that of the innermost running `save()`, or else the runner's own. Outer
+  // saves don't count. If a subscriber calls `save()` on a repository, plain TypeORM wouldn't give that inner save the outer one's `data`
+  // either.
   const holder = (): { data: object } => {
     const shown = nodesOf(currentFrame())
       .filter(isSave)

@@ -86,26 +86,28 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   /** Set after the transaction's end. Lends its connection to hooks such as `afterTransactionCommit`. */
   ended: ConnectionLender | undefined;
   /**
-   * Counts everything that may change what a query reads in this transaction. By this count, `lockedRow()` knows whether the row that the
-   * lock has read is still current. Once the application has the driver's connection, the count is NaN, which equals no earlier count.
+   * Counts the queries and other operations that may have changed rows in this transaction. The lock statement reads the entity's row in
+   * advance, and `lockedRow()` returns that copy only if this count hasn't changed since.
+   *
+   * The count becomes NaN, which equals nothing, once the application has the driver's connection and can send queries unseen.
    */
   uses = 0;
   /**
-   * The savepoints that the application has begun with raw SQL on PostgreSQL. Undefined until there is one, and again after each new lock
-   * in the database.
+   * The savepoints that the application has begun with its own `SAVEPOINT` statements on PostgreSQL, since the newest lock in the database.
+   * A query that fails inside one of them frees no lock, so the transaction can go on after a ROLLBACK TO. Undefined if there are none.
    */
   rawSavepoints?: RawSavepoints | undefined;
   readonly settings: TransactionSettings = new TransactionSettings(this);
   readonly hookSettings: HookSettings = new HookSettings(this);
   readonly inherited: InheritedData;
   /**
-   * The runners that a locked method has created and begun a transaction on. Each such transaction is a savepoint, and the key is the
-   * savepoint of the runner's outermost one.
+   * If a locked method creates a query runner and calls `startTransaction()`, that begins a savepoint. This maps the savepoint to that
+   * runner, so that subscribers get the right `event.queryRunner`. Only each runner's outermost savepoint is recorded.
    */
   owners: WeakMap<Level, Runner> | undefined;
   /**
-   * Whether subscribers may have collected events on {@link runner}. A later `dataSource.transaction()` then uses that same runner. If it
-   * had a runner of its own, its events could not be published in order with those of the repositories before and after it.
+   * Whether subscribers may have collected events on {@link runner}, for example in its `data`, to publish them at the commit. If so, a
+   * later `dataSource.transaction()` inside the locked method reuses that runner, so that all events are published in order.
    */
   hasEvents = false;
   readonly family: SqlFamily;
@@ -113,8 +115,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   /** What statements have changed in the database session, such as its settings. Undefined until a statement may have done so. */
   protected sessionChanges: SessionChanges | undefined;
   /**
-   * The transactions and savepoints in which a locked call has sent a statement that may have changed the database session, such as a
-   * `SET`. If one of them is rolled back, the statement that resets the change may never have run.
+   * The transactions and savepoints in which a locked call has changed the database session, for example with `SET search_path`. If one of
+   * them is rolled back, the application may never have reset that change, so the connection must be checked before it is reused.
    */
   private changingLevels: Set<Level> | undefined;
   /** The savepoints that the application has begun by SQL, or by a nested `startTransaction()` of its own runner. */
@@ -151,17 +153,18 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Whether the application has wrapped `commitTransaction()` or `release()`. Such a wrapper runs only for the runner that has taken the
-   * connection, and may look for events to publish in that runner's `data`.
+   * Whether the application has wrapped the query runner's `commitTransaction()` or `release()`, for example to publish events from
+   * `runner.data`. Such a wrapper runs only for the runner that has taken the connection, so it would miss events on any other runner.
    */
   get hasWrappedEnd(): boolean {
     return isWrapped(this.host, 'commitTransaction') || isWrapped(this.host, 'release');
   }
 
   /**
-   * Whether the application's wrapper of `startTransaction()` must run again for each savepoint, because it may send a setting such as `SET
-   * app.tenant_id`. The wrapper then runs on a throwaway runner that is never committed or released: see `start-hook-stand-in.ts`. So that
-   * is not done if `commitTransaction()` or `release()` is wrapped too, because the two wrappers may count open transactions.
+   * Whether the application's wrapper of `startTransaction()` must also run for each savepoint, because it may send `SET app.tenant_id`.
+   *
+   * The wrapper would run on a throwaway runner that is never committed or released (`start-hook-stand-in.ts`). So this is false if
+   * `commitTransaction()` or `release()` is wrapped too: such a pair of wrappers may count open transactions, and would miscount.
    */
   private get needsStartWrapper(): boolean {
     return isWrapped(this.host, 'startTransaction') && !this.hasWrappedEnd;
@@ -245,8 +248,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Whether this savepoint is that of the outermost `@Transactional()` method inside the locked call. Such a method begins a transaction
-   * only because its library doesn't know of the call's transaction.
+   * Whether this savepoint comes from the outermost `@Transactional()` method inside a locked call. That decorator would normally just join
+   * the open transaction. It has begun a savepoint only because its library doesn't know of the locked call's transaction.
    */
   mayHaveJoined(level: Level): boolean {
     if (
@@ -264,9 +267,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Called before the method of a nested locked call, which runs in a savepoint. A multi-tenant application may set its tenant id in a hook
-   * such as `afterTransactionStart`. This runs those hooks again, so that the nested call gets the tenant id that a transaction of its own
-   * would get.
+   * Runs hooks such as `afterTransactionStart` again before a nested locked method, which gets only a savepoint. A multi-tenant application
+   * may set its tenant id in such a hook, and the nested method must get the same tenant id as in a transaction of its own.
    */
   beforeMethod(): Promise<void> | undefined {
     if (this.transaction.newestLevel === this.transaction.root) return undefined;
@@ -275,8 +277,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
       .run((hasSetTenant) => this.runStartHooks(hasSetTenant))
       ?.then((hasOtherTenant) => {
         const [call] = callsAround();
-        // The hooks may have set another tenant id than the outer call has. That is an error if this call has locked an entity's row,
-        // because the row was looked up under the outer call's tenant id. Only the lease of such a lock has a `row`.
+        // The hooks may have set a different tenant id for this nested call. That is an error if the call has locked an entity's row
+        // (`lease.row`), because that row was looked up with the outer call's tenant id.
         if (!hasOtherTenant || !call.holds.some(({ granted }) => Reflect.get(granted.lease, 'row'))) return;
         throw new LockConfigurationError(
           `${call.label} has another tenant than the call around it, whose tenant has locked its row. Make that call in outsideLocks().`,
@@ -295,13 +297,19 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     );
   }
 
-  /** Call this with each statement whose events subscribers get on {@link runner}. A statement that may write sets {@link hasEvents}. */
+  /**
+   * Sets {@link hasEvents} if this statement may write, because subscribers may then collect an event on {@link runner} to publish at the
+   * commit. Call this for each statement for which subscribers get that runner.
+   */
   noteEvents(sql: string): void {
     if (this.hookSettings.hasStarted && this.source.dataSource.subscribers.length > 0)
       this.hasEvents ||= effectOf(sql, this.family) !== 'none';
   }
 
-  /** Runs one query of the application. The `gate` decides whether the query may run, and queues it for the transaction's connection. */
+  /**
+   * Runs one query of the application in this transaction. `gate` rejects the query if it isn't allowed, and otherwise queues it until the
+   * connection is free.
+   */
   query<T>(
     sql: string,
     inside: (sql: string) => Promise<T>,
@@ -328,9 +336,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
     return response.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
-      // The statement has failed, and `LockSession` has already reported that to `ending`. On PostgreSQL, or if the connection has ended,
-      // the error alone shows what is lost. After an error from MySQL or MariaDB, `ending` must still find out whether the transaction is
-      // open.
+      // On MySQL and MariaDB, an error doesn't show whether the server has rolled back the whole transaction, and freed its locks. So
+      // `ending`, which tracks how the transaction ends, must find that out. On PostgreSQL, or after a broken connection, the error has
+      // already shown what is lost.
       if (lockedFamily === 'mysql' && isRefusal(error))
         await ending.handleFailedStatement(error, lockedFamily, { mayBeInSavepoint: this.depth > 1 });
       throw ending.errorFor(error);
@@ -351,8 +359,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * The changes to the database session, such as a `SET search_path`, that may still be on the connection, because the library may have
-   * rejected the statement that resets them. That can happen after the transaction has failed, or in a call that was rolled back.
+   * The changes to the database session, such as a `SET search_path`, that may never have been reset. The connection must be checked for
+   * them before it is reused. A reset may be missing after a failed transaction or a rolled-back call, because the library rejects later
+   * statements then.
    */
   protected get leftoverChanges(): SessionChanges | undefined {
     const { sessionChanges, changingLevels, transaction } = this;
@@ -374,9 +383,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Runs a query or a `startTransaction()` of a runner that has begun the transaction `own`. The work gets the session settings of `own`,
-   * such as a tenant id, even if the code is inside the callback of another nested transaction with other settings. Nothing needs switching
-   * if both transactions belong to this runner.
+   * Runs a query or a `startTransaction()` with the session settings, such as the tenant id, of the transaction `own` that `runner` has
+   * begun. That matters if the code uses this runner inside the callback of another nested transaction, which may have other settings.
    */
   throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
     const { level } = this.transaction;
@@ -400,7 +408,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return isJoined(runner) || this.transaction.frame?.joinsAllQueries === true;
   }
 
-  /** Broadcasts an event of a nested transaction. If `level` is given, the subscribers' queries run in that savepoint. */
+  /**
+   * Runs the subscribers' hooks for an event of a nested transaction, such as `beforeTransactionCommit`. `level` is the savepoint in which
+   * their queries must run, if any.
+   */
   private broadcastNested(
     runner: Runner,
     event: SubscriberEvent,
@@ -447,7 +458,11 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     return level;
   }
 
-  /** @param broadcastEnd - runs instead of the broadcast of `afterTransactionCommit` */
+  /**
+   * Commits a nested transaction: releases its savepoint (`level`), and runs the subscribers' commit hooks as TypeORM does.
+   *
+   * @param broadcastEnd - runs instead of the broadcast of `afterTransactionCommit`, for example to delay that event
+   */
   async commitNested(runner: Runner, level: Level, broadcastEnd?: BroadcastEnd): Promise<void> {
     await this.broadcastNested(runner, 'BeforeTransactionCommit', level);
     await this.transaction.release(level);

@@ -20,8 +20,8 @@ import type { Manager } from '../internals/private-members.js';
 export function savepointManager(manager: Manager, handleTarget: HandleTarget): Manager {
   const proxies = new WeakMap<object, object>();
   /**
-   * Whether a value belongs to the outer manager. A manager or query builder has its `queryRunner`, and a repository or runner its
-   * `manager`.
+   * Whether a value sends its queries through the outer `manager`, and so needs a proxy that leads them into the savepoint. Managers and
+   * query builders are recognised by their `queryRunner`, and repositories and runners by their `manager`.
    */
   const isHandle = (value: unknown): value is object => {
     if (typeof value !== 'object' || value === null) return false;
@@ -65,7 +65,9 @@ export function isThroughEndedManager(): boolean {
   return nodesOf(currentFrame()).includes(ENDED_MANAGER_CALL);
 }
 
-/** Whether the savepoint is open, and the running code is outside it. */
+/**
+ * Whether a nested transaction's savepoint is still open, but the running code's async context is not inside it, as in a stream's callback.
+ */
 function isOutsideSavepoint(handleTarget: HandleTarget): boolean {
   return handleTarget.savepoint?.state === 'open' && levelOf(handleTarget) !== handleTarget.transaction.level;
 }

@@ -44,8 +44,8 @@ interface Owner {
  */
 interface Sender {
   /**
-   * Whether this is a plain runner from `createQueryRunner()` without an open transaction, so that no transaction's end would undo its
-   * settings. False for the runner that subscribers get, and for one that a SELECT builder has created.
+   * Whether this is a plain runner from `createQueryRunner()` with no open transaction. A `SET` on such a runner would stay in effect for
+   * the rest of the locked call. False for a subscriber's `event.queryRunner`, and for the runner of a SELECT builder.
    */
   readonly isBare: boolean;
   readonly isReleased: boolean;
@@ -80,30 +80,30 @@ export class HookSettings {
    */
   private startStatements: Query[] | undefined;
   /**
-   * The session settings that were changed in each inner transaction whose settings end with it, which is a savepoint with `ownsSettings`.
-   * The entry of the transaction's `root` has the changes outside all such savepoints.
+   * Which statements have changed which session settings, such as `app.tenant_id`. There is one entry for each inner transaction whose end
+   * undoes its settings. All other changes are stored under the outermost transaction (`root`).
    */
   private changes: WeakMap<Level, Changes> | undefined;
   /**
-   * For each session setting, the last statement that has set it outside all inner transactions. PostgreSQL's `SET LOCAL` is left out,
-   * because its value ends with the transaction anyway.
+   * For each session setting, such as `app.tenant_id`, the last statement that has set it directly in the outermost transaction. {@link
+   * restoreSession} may have to send it again. PostgreSQL's `SET LOCAL` is left out, because its value ends with the transaction anyway.
    */
   private sessionStatements: Map<string, Query> | undefined;
   /**
-   * The settings in {@link sessionStatements} that an inner transaction has since changed for the whole session. {@link restoreSession}
-   * sets them back before the COMMIT.
+   * The names of the session settings, such as `app.tenant_id`, that the outermost transaction has set and an inner transaction has
+   * overwritten. {@link restoreSession} restores them before the COMMIT.
    */
   private replaced: Set<string> | undefined;
   /**
-   * The runners that have tried to reset a setting, such as a tenant id, which other code on the connection still needs. The library has
-   * skipped that reset. Such a runner may only send further resets, because any other statement would run with the value that the runner
-   * believes it has removed.
+   * The runners whose reset of a setting, such as `RESET app.tenant_id`, the library has skipped, because other code on the same connection
+   * still needs the value. Such a runner may send nothing but further resets. Any other statement would unexpectedly run with the old
+   * value.
    */
   private runnersWithSkippedReset: WeakSet<Sender> | undefined;
 
   constructor(private readonly link: Owner) {}
 
-  /** Whether a statement outside all inner transactions has changed a session setting in a way that outlasts the transaction. */
+  /** Whether the outermost transaction has made a session setting that outlasts its commit, as `SET` does and `SET LOCAL` doesn't. */
   get hasSessionSettings(): boolean {
     return this.sessionStatements !== undefined;
   }
@@ -113,7 +113,10 @@ export class HookSettings {
     return this.isCommitting || nodesOf(currentFrame()).some(isRunningHook) ? 'hook' : 'method';
   }
 
-  /** Runs the hooks for an event of a transaction inside the call, and marks their async context with that event. */
+  /**
+   * Runs the subscribers' hooks for an event of a transaction inside a locked call. The event is recorded in the async context, so that
+   * {@link intercept} knows which hook has sent a `SET` or `RESET`.
+   */
   async runInnerHooks(event: SubscriberEvent, hooks: () => Promise<void>): Promise<void> {
     const hook: InnerHook = { kind: 'step', isOver: false, event };
     await Promise.resolve(runInside(hook, hooks)).finally(() => (hook.isOver = true));
@@ -152,8 +155,8 @@ export class HookSettings {
       return [...last.senders].some((each) => each !== sender && each?.isReleased !== true);
     };
     // In a multi-tenant application, `afterTransactionCommit` or `afterTransactionRollback` may reset the tenant id, because the hook
-    // expects the connection to go back to the pool. After an inner transaction, that reset is skipped. The locked call goes on, and the
-    // same hook will run again at its end.
+    // expects the connection to go back to the pool. But here only an inner transaction has ended, and the locked call still needs its
+    // tenant id. So the reset is skipped. The hook runs again when the call ends.
     if (event === 'AfterTransactionRollback' || event === 'AfterTransactionCommit')
       if (names.some(isOfOther))
         return changesMoreThanSettings(sql, family) ? Promise.reject(this.refuse()) : Promise.resolve([]);
@@ -174,8 +177,11 @@ export class HookSettings {
   }
 
   /**
-   * Finds the inner transaction whose end undoes a setting that is made in this savepoint. Returns the `root` if there is none. While a
-   * hook such as `afterTransactionStart` runs again for a nested locked call, the setting belongs to that call's savepoint.
+   * Finds the inner transaction whose end will undo a `SET` that is sent in the savepoint `level`. Returns the outermost transaction
+   * (`root`) if there is none.
+   *
+   * The library reruns hooks such as `afterTransactionStart` for a nested locked call. A `SET` from such a hook belongs to that call's
+   * savepoint.
    */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;
@@ -234,8 +240,8 @@ export class HookSettings {
 const DONE = Promise.resolve();
 
 /**
- * Runs a `dataSource.query()`. If its SQL may change a session setting, as `SET app.tenant_id` does, and it has no runner as an argument,
- * this marks it as the locked method's own statement. The method may change its own settings, whereas a separate query runner may not.
+ * Runs a `dataSource.query()`, and records in the async context that the application has sent this SQL directly. A locked method may change
+ * its session settings that way, as with `SET app.tenant_id`. The same statement from a separate query runner may be rejected.
  */
 export function asRawQuery<T>([query, , runner]: Parameters<Source['query']>, send: () => T): T {
   if (runner || levelAround() === undefined || !mayChangeSettings(textOfQuery(query))) return send();

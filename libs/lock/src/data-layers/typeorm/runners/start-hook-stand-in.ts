@@ -33,9 +33,9 @@ export async function onStandIn(
   hooks: (standIn: Runner) => Promise<void>,
 ): Promise<void> {
   const standIn = source.sampleRunner();
-  // The hooks need a throwaway runner, and are skipped if the application's `createQueryRunner()` doesn't return one. In a test, all code
-  // may get the same, connected runner. And if the runner is a facade around TypeORM's own, the patches don't recognise it, so its
-  // `startTransaction()` would begin a real transaction.
+  // The hooks are skipped if `createQueryRunner()` gives no safe throwaway runner. A connected runner isn't safe, because a test may share
+  // it with all code. Nor is a facade around TypeORM's runner: the library's patches don't recognise it, so it would begin a real
+  // transaction.
   if (standIn === undefined || isConnected(standIn) || runnerBehind(standIn) !== standIn) return;
   standIns.set(standIn, (query, ...more) => {
     const sql = textOfQuery(query);

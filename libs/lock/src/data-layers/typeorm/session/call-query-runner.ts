@@ -49,13 +49,13 @@ export class CallRunner {
   private readonly restoreQuery: (() => void) | undefined;
   private isRestored = false;
   /**
-   * Set if a wrapper has requested a stricter isolation level. The error is thrown after `startTransaction()`, where no wrapper can catch
-   * it.
+   * The error to throw if the application's wrapper of `startTransaction()` has requested a stricter isolation level than READ COMMITTED.
+   * It is thrown only after `startTransaction()` has returned, so that no wrapper can catch it.
    */
   private refusal: Error | undefined;
   /**
-   * One entry for each of `startTransaction()`, `commitTransaction()` and `rollbackTransaction()` that {@link drive} is running. There can
-   * be two, because a lost lock is rolled back even while the hooks of its start or commit still run.
+   * The statements (START TRANSACTION, COMMIT, ROLLBACK) that TypeORM is about to send, each with the function that the library runs
+   * instead. There can be two at once, because a lost lock is rolled back even while the hooks of the start or commit still run.
    */
   private replacements: readonly Replacement[] = [];
 
@@ -102,10 +102,10 @@ export class CallRunner {
   }
 
   /**
-   * Turns the runner into an ordinary runner again after the end of the transaction. Does nothing while a running `startTransaction()`,
-   * `commitTransaction()` or `rollbackTransaction()` may still send its statement.
+   * Removes the library's replacements of the runner's `query` and `broadcaster`, after the transaction's end. Does nothing while TypeORM
+   * may still send a START TRANSACTION, COMMIT or ROLLBACK, because the library must intercept those.
    *
-   * @param finished - how many of the running methods have already sent their statement
+   * @param finished - how many of the intercepted statements have already come, although their TypeORM method is still running
    */
   restore(finished = 0): void {
     if (this.replacements.length > finished) return;
@@ -117,8 +117,8 @@ export class CallRunner {
   private routeEvents(): void {
     const { broadcaster } = this.link.runner;
     const broadcast = (event: SubscriberEvent, ...more: []): Promise<void> => {
-      // The runner gets its own `query` back before `afterTransactionCommit` or `afterTransactionRollback`, because those hooks may run a
-      // transaction of their own on it.
+      // The library stops intercepting the runner's queries before `afterTransactionCommit` or `afterTransactionRollback`, because those
+      // hooks may run a new transaction on this runner.
       if (isEndEvent(event)) this.restore(1);
       return event.includes('Transaction') ? this.broadcast(event) : broadcaster.broadcast(event, ...more);
     };
@@ -148,8 +148,9 @@ export class CallRunner {
   }
 
   /**
-   * Whether this is a SET TRANSACTION ISOLATION LEVEL from `startTransaction()`. That statement is dropped, because the lock has already
-   * begun the transaction with READ COMMITTED. A stricter level sets {@link refusal}.
+   * Whether `sql` is the SET TRANSACTION ISOLATION LEVEL of TypeORM's `startTransaction()`. That statement must not be sent, because the
+   * library has already begun the transaction with READ COMMITTED. If it names a stricter level, this also stores an error in {@link
+   * refusal}.
    */
   private dropsIsolation(sql: string): boolean {
     if (this.replacements[0]?.statement !== STATEMENTS.startTransaction || !sql.startsWith(SET_ISOLATION))
@@ -178,8 +179,8 @@ export class CallRunner {
     try {
       await send();
     } catch (error) {
-      // If the lock's own version of the statement, such as its COMMIT, has failed, TypeORM has wrapped that error. This `await` throws the
-      // original one.
+      // `running` is what the library has run in place of TypeORM's statement, such as its own COMMIT. If that has failed, TypeORM has
+      // wrapped the error, and this `await` throws the original error instead.
       await running;
       // An error during a rollback is ignored, because a hook's own statement fails in a transaction that has already failed.
       if (statement !== STATEMENTS.rollbackTransaction) throw error;

@@ -108,10 +108,11 @@ export class LockDatabase {
   }
 
   /**
-   * The `LockDatabase` for the running code, which is usually this one. But a multi-tenant application may provide its `DataSource` as a
-   * proxy that leads to the current request's database, and Nest may wrap that in a proxy of its own. While the proxy leads to another
-   * database than {@link dataSource}, locks go through the proxy. They then have their own `DataSourceRecord`, so that no query for this
-   * database is sent in their transactions.
+   * The `LockDatabase` for the running code, which is usually this one.
+   *
+   * A multi-tenant application may provide its `DataSource` as a proxy that leads to the current request's database. If that is another
+   * database than {@link dataSource}, this returns a second `LockDatabase`, which locks through the proxy. It has separate state, so that a
+   * query for one database is never sent in a transaction of the other.
    */
   get current(): LockDatabase {
     const { provided, dataSource } = this;
@@ -162,7 +163,10 @@ export class LockDatabase {
     return this.dialect;
   }
 
-  /** Wraps the connection of a transaction that the application began. The wrapper never releases it, because the application does. */
+  /**
+   * Lets the library send its lock statements on the connection of a transaction that the application has begun. The returned object never
+   * releases that connection, because the application does.
+   */
   async adopt(link: RunnerLink): Promise<PooledConnection> {
     return new PooledConnection(this, link.runner as unknown as QueryRunner, await link.connect(), () =>
       Promise.resolve(),

@@ -43,15 +43,16 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly session: LockSession;
   readonly runner: JoinedRunner;
   /**
-   * Called when the next call for the same key may begin, which is as the COMMIT is sent, or after the rollback.
+   * A callback that lets the next waiting call for the same key request a connection. It is called when the COMMIT is sent, or after the
+   * rollback.
    *
-   * The next call requests its connection only then. So behind a busy PgBouncer, the calls for one key pass PgBouncer's queue one after
-   * another.
+   * So the calls for one key never wait for a connection in parallel. Behind a busy PgBouncer, each of them waits through PgBouncer's whole
+   * queue.
    */
   onEnding: (() => void) | undefined;
   /**
-   * Set if the call has further keys, which it will lock in this transaction. It has the call's places in the in-process queues of those
-   * keys.
+   * For a call with several keys: its places in the in-process queues of the keys after the first. The call will lock those keys in this
+   * same transaction.
    */
   laterKeyTurns: LaterKeyTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/test-wrapping-transaction.ts`. */
@@ -119,8 +120,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   connect(): Promise<unknown> {
     const { driverConnection } = this.session.openConnection;
-    // If a test wraps everything in one transaction, the call uses the test's connection. The exception is an application that has wrapped
-    // the runner's `query`. Its queries go through the call's own runner, and the savepoints must be on the same connection as they are.
+    // A test may wrap everything in one transaction, and the call then uses the test's connection. That doesn't work if the application has
+    // wrapped the runner's `query`. Queries then go through the call's own connection, so this must return that connection too, for the
+    // savepoints.
     return (this.isQueryWrapped ? undefined : this.inTest?.connect()) ?? Promise.resolve(driverConnection);
   }
 
@@ -133,8 +135,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   }
 
   /**
-   * Called when the locked method begins a transaction. On MySQL and MariaDB, this starts the check for a `save()` that would undo another
-   * session's change. Inside a test's own transaction that is not needed, because the test keeps its isolation level.
+   * Called when the locked method begins a transaction, which becomes the savepoint `scope` under READ COMMITTED. On MySQL and MariaDB, a
+   * `save()` could then undo another session's change, so this starts the check for that. A call inside a test's transaction needs no
+   * check, because it keeps the test's isolation level.
    */
   protected override noteScope(scope: Level, isolation: unknown): void {
     if (this.family !== 'mysql' || this.inTest !== undefined || !this.transaction.isOpen) return;
@@ -152,8 +155,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    */
   run<T>(work: () => Promise<T>): Promise<T> {
     const { transaction } = this;
-    // Two cases don't wait for hooks such as `afterTransactionStart`. Code that is already inside the transaction may be a nested call that
-    // such a hook has made, and would wait for its own hook. And a transaction that is already lost runs no such hooks.
+    // The work normally waits for hooks such as `afterTransactionStart`. It must not if the code is already inside the transaction, because
+    // such a hook may have made this call, and would wait for itself. And a transaction that is no longer open runs no hooks.
     if (transaction.frame !== undefined || !transaction.isOpen) return transaction.enter(work, true);
     return transaction.enter(() => (this.starting ??= this.start()).then(work), true);
   }
@@ -202,8 +205,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     } catch (error) {
       if (transaction.isCommitted) this.isUnclean = true;
       else await this.rollback();
-      // A subscriber may throw after the commit, and TypeORM passes such errors on, too. The error gets a note, so that the caller doesn't
-      // take it for a rollback. Without `own`, the hooks are over, and the error is that of a second `commit()`.
+      // If a subscriber has thrown after the commit, the error is passed on, as in TypeORM. It gets a note that the commit has succeeded,
+      // so that the caller doesn't assume a rollback. If the connection is already released (`own` is undefined), the error comes from a
+      // second `commit()`, and gets no note.
       throw transaction.isCommitted && this.own !== undefined
         ? markAsAfterCommit(error, 'afterTransactionCommit')
         : error;
@@ -245,11 +249,12 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   private async sendCommit(): Promise<void> {
     const { transaction, session } = this;
     const { ending } = transaction;
-    // The call's un-awaited work is awaited here a second time, because the `beforeTransactionCommit` hooks may have begun more.
+    // `commit()` has already waited for work that the locked method didn't await. This waits again, because the `beforeTransactionCommit`
+    // hooks may have started more such work.
     const settling = transaction.settle(session.ttl);
     if (settling !== undefined) await settling;
-    // The call fails if a subscriber has replaced `commitTransaction` on its `event.queryRunner`. That replacement would never run, because
-    // the call commits through another runner, the one that has taken the connection.
+    // A subscriber may have replaced `commitTransaction` on its `event.queryRunner`, to run code at the commit. That code would never run,
+    // because the library commits through a different runner. So the call fails instead.
     if (Object.hasOwn(this.runner, 'commitTransaction'))
       transaction.fail(transaction.usageError(COMMIT_REPLACED));
     await ending.prepare();
@@ -287,7 +292,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
       (sending ??= this.hasSentCommit
         ? this.afterEnd.promise
         : transaction.ending.rollBack(() => this.sendRollback()));
-    // After a lost lock, the ROLLBACK is sent before the hooks run, because the next holder must not wait for a hook.
+    // Hooks such as `beforeTransactionRollback` normally run before the ROLLBACK. After a lost lock, the ROLLBACK is sent first, so that
+    // the lock's next holder needn't wait for those hooks.
     if (!transaction.isOpen || this.starting === undefined) await send();
     if (transaction.isCommitted) return;
     if (this.starting === undefined) {
@@ -317,12 +323,13 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const connection = session.detach();
     if (connection === undefined) return;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
-    // If the connection has ended, its session in the server is ended too, over a second connection. That starts before the next call for
-    // this key may go on, because that call could take the pool's last connection. The next call doesn't wait for the result.
+    // If the connection is closed, its session may still run in the server, so `endWork` ends that session over a second connection. This
+    // must start before the next call for this key may go on, because that call could take the pool's last connection. The next call
+    // doesn't wait for the result.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
-    // A hook of `startTransaction()` or `commitTransaction()` is still running, so TypeORM's START TRANSACTION or COMMIT is still to come.
-    // The library is waiting to intercept that statement, and could catch one of the connection's next user instead. So the connection is
-    // ended.
+    // A hook of `startTransaction()` or `commitTransaction()` is still running, so the library is still waiting to intercept TypeORM's
+    // START TRANSACTION or COMMIT. If the connection went back to the pool now, the library could intercept a statement of unrelated code.
+    // So the connection is closed.
     if (this.callRunner.isStartingOrCommitting)
       connection.destroy('a hook was still running at the rollback');
     this.keepForHooks(connection);
@@ -336,8 +343,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    */
   private keepForHooks(connection: PooledConnection): void {
     this.passKey();
-    // The call's permit, which is its right to one of the `maxConnections`, goes to the next call after one pass of the event loop. Without
-    // slow hooks, the connection is released before that, so the next call finds it in the pool.
+    // `permit` is this call's right to one of the `maxConnections`. It is passed to the next call after one pass of the event loop, even if
+    // slow hooks still use the connection. Without slow hooks, the connection is back in the pool by then, so the next call can reuse it.
     const permit = connection.call?.permit;
     const passing = permit && setImmediate(() => permit.leave());
     this.ended = new EndedConnection(connection, this.call, this.source, () => {

@@ -26,8 +26,13 @@ import { ResponseTimeout, type WaitLimit, within } from '../internals/call-wait-
 type LossListener = (reason: string, remedy?: string) => void;
 
 /**
- * The savepoints that matter for a lock. `takenIn` was the newest savepoint on the connection when the lock's statement ran, so its
- * rollback frees the lock. `level` is the savepoint in which the locked call runs. Without a savepoint, each is the transaction itself.
+ * Where a lock stands among a transaction's savepoints. This decides whether a rollback to a savepoint takes the lock from a call that
+ * still needs it.
+ *
+ * - `takenIn` is the savepoint that was newest when the lock was taken. Its rollback frees the lock.
+ * - `level` is the savepoint in which the locked method runs.
+ *
+ * Without a savepoint, both are the transaction itself.
  */
 export interface LockPlace {
   readonly takenIn: Level;
@@ -43,7 +48,10 @@ export class LockSession implements ConnectionGuard {
   lossReason: string | undefined;
   /** Set just before this process causes a loss itself, as with `forceRelease()`. The error then gives this reason. */
   expectedLoss: string | undefined;
-  /** The locks that calls have requested in an application's transaction, one entry for each statement. */
+  /**
+   * The locks that were requested in a transaction that the application began, one entry per request. On MySQL and MariaDB, they must be
+   * released explicitly when that transaction ends.
+   */
   readonly joined: LockIdentity[] = [];
   private readonly tag: string;
   /**
@@ -56,8 +64,8 @@ export class LockSession implements ConnectionGuard {
   /** When the server's response to the BEGIN had arrived, by `performance.now()`. */
   private readonly beginConfirmedAt = performance.now();
   /**
-   * The latest time at which the server is known to have held the transaction. That is just before the last query with a response was sent,
-   * or just before {@link renewOrConfirm} last found a query running.
+   * The last time at which the transaction was certainly still open in the server, by `performance.now()`. The `ttl` counts from then. It
+   * is the time at which the last answered query was sent, or at which {@link renewOrConfirm} last saw a query running.
    */
   private confirmedAt: number;
   /** When a row of the open stream was last read. Undefined without a stream. */
@@ -88,8 +96,8 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Returns the `LockSession` of a transaction that is already open around a locked call. If the application has begun that transaction,
-   * the first such call creates the session, which sets the server's idle timeout to the `ttl`.
+   * Returns the `LockSession` that keeps an already open transaction alive. A transaction that the application has begun has no such object
+   * until its first locked call. This then creates one, and sets the server's idle timeout to the `ttl`.
    */
   static async of(
     link: RunnerLink,
@@ -145,8 +153,8 @@ export class LockSession implements ConnectionGuard {
 
   /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
   onLost(listener: LossListener, place?: LockPlace): () => void {
-    // The application may have begun savepoints with its own `SAVEPOINT` statements before this lock. The library stops treating those as a
-    // way to recover from a failed query, because on PostgreSQL a failure inside one of them frees this new lock.
+    // A new lock was just taken, so the savepoints that the application has begun earlier with its own SQL are forgotten. They no longer
+    // make a failed query harmless, because on PostgreSQL a failure inside one of them frees the new lock.
     this.link.rawSavepoints = undefined;
     if (this.lossReason !== undefined) listener(this.lossReason);
     else this.lossListeners.set(listener, place);
@@ -159,10 +167,10 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Runs the lock's own statements between the method's queries. If they fail, `Dialect.undoJoin` restores the transaction before the
-   * next query of the method runs, unless the transaction is lost.
+   * Runs the library's statements, such as a lock request, in an open transaction, with no query of the application in between. If the
+   * statements fail, their effects are undone before the application's next query runs, unless the whole transaction is lost.
    *
-   * @param rowLimit - gives the time after which a wait for a row is cancelled: see `PooledConnection.run`
+   * @param rowLimit - returns the milliseconds after which a wait for a locked row is cancelled: see `PooledConnection.run`
    */
   async exclusively(
     statements: () => Statements,
@@ -174,8 +182,8 @@ export class LockSession implements ConnectionGuard {
     const results = this.transaction.sendQueued(async () => {
       wait.throwIfAborted();
       const { ending } = this.transaction;
-      // A query has failed inside a savepoint that the application began with its own SQL, and has not rolled back yet. PostgreSQL would
-      // reject the lock's statements, with an error that looks like an outage. So the transaction is reported as lost instead.
+      // A query has failed after the application's own `SAVEPOINT` statement, and the application has not sent ROLLBACK TO yet. PostgreSQL
+      // would now reject the lock request, with an error that looks like an outage. So the library reports the transaction as lost instead.
       if (this.link.rawSavepoints?.awaitsRollback === true) throw ending.lose(ending.lossOfLevel);
       isSent = true;
       try {
@@ -199,10 +207,10 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // If the call was aborted, its waiting statement is cancelled. The connection can't simply be closed, because it has the transaction
-      // around this call. Nothing is cancelled before the statements are sent, because the session may then be waiting for the lock of a
-      // parallel call. The cancellation uses a second connection. If a proxy sends that to another server, MySQL keeps waiting for the
-      // `waitTime`, and up to 2 seconds more.
+      // If the call was aborted, its waiting statement is cancelled over a second connection. Closing this connection would end the whole
+      // outer transaction. Nothing is cancelled unless the statement was sent, because the cancellation could hit a parallel call's
+      // statement.
+      // Limit: if a proxy sends the cancellation to another server, MySQL keeps waiting for the `waitTime`, and up to 2 seconds more.
       if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
@@ -216,11 +224,12 @@ export class LockSession implements ConnectionGuard {
     const { isBusy } = this.transaction;
     const renewed = this.transaction.sendFirst(() => this.renew(duration));
     this.isLimitNested = true;
-    // While a query is running, the renewal is not awaited, because that query may be a stream whose loop awaits this call. That is safe,
-    // because the server gets the renewal right after the query, before its idle time begins.
+    // If a query is running, the renewal waits behind it, and is not awaited. That query may be a stream whose loop is awaiting this
+    // `extend()`, which would be a deadlock. Returning early is safe, because the server gets the renewal right after the query, before its
+    // idle timeout starts.
     if (isBusy) return void renewed.catch(() => undefined);
-    // The wait is limited, because the response may be stuck behind direct work on the driver's client, such as a cursor. It lasts 10 ms
-    // longer than the `ttl`, because timers can fire a little early.
+    // The renewal is awaited only until the `ttl` is over, because it may be stuck behind something that the application runs directly on
+    // the driver's connection, such as a cursor. The extra 10 ms are for timers that fire a little early.
     await within(renewed, this.leftOfTtl + 10).catch((error: unknown) => {
       this.endIfOver();
       if (!(error instanceof ResponseTimeout)) throw error;
@@ -347,9 +356,9 @@ export class LockSession implements ConnectionGuard {
   get adviceOnTtl(): string | undefined {
     if (this.leftOfTtl > 0) return undefined;
     const { refusal } = this.database.spare;
-    // During a long query, `renewOrConfirm` needs a second connection to confirm that the query still runs. A failure to open that
-    // connection explains the loss only if it is recent. `renewOrConfirm` keeps trying, so an older failure shows that the process itself
-    // stood still for long enough to cause the loss.
+    // The lock may have been lost because no second connection could be opened. During a long query, the library needs one to check that
+    // the query still runs. Only a recent failure counts, because that check is retried regularly. An older failure means that the process
+    // itself stood still.
     if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
       const remedy = isServerFull(refusal.error)
         ? '. Allow each process one connection more than its pool size'
@@ -432,12 +441,15 @@ export class LockSession implements ConnectionGuard {
     if (this.transaction.isOpen) this.scheduleRenewal();
   }
 
-  /** Renews the transaction if it is idle. If a query is running, this has the server confirm that instead. */
+  /**
+   * Keeps the lock's `ttl` from running out. If the connection is idle, this sends a statement that restarts the server's idle timeout. If
+   * a query is running, this checks over a second connection that the server is really working on it.
+   */
   private async renewOrConfirm(): Promise<void> {
     const { isBusy, hasWaitingWork } = this.transaction;
     if (!isBusy) return this.renewSoon();
-    // A query is waiting behind a stream that is no longer read. That happens inside the loop over the stream, and would last for ever. So
-    // nothing is renewed, and the `ttl` ends the transaction.
+    // This is a deadlock: the loop over a stream awaits a query, and that query waits for the stream to end. So the transaction is not
+    // renewed, and ends when its `ttl` is over.
     if (hasWaitingWork && this.readAt !== undefined && this.readAt < this.confirmedAt) return;
     // A renewal would wait behind the running query. That query may never have reached the server, so a second connection checks that it is
     // really running.
@@ -445,13 +457,14 @@ export class LockSession implements ConnectionGuard {
     const age = checkedAt - this.beginConfirmedAt;
     if (await this.database.isRunningQuery(this.grant.session, age, this.leftOfTtl / 2))
       this.recordConfirmation(checkedAt);
-    // The server has sent all rows of a stream and is idle, but the method is still reading them. So a renewal is sent behind the stream.
+    // The server is idle, but a stream is open: all its rows were sent, and the method is still reading them. The server's idle timeout is
+    // running, so a renewal is sent without waiting for the stream's end.
     else if (this.readAt !== undefined) void this.renew().catch(() => undefined);
   }
 
   /**
-   * Sends a renewal without awaiting it, because it may be stuck behind direct work on the driver's client, such as a COPY. The next
-   * {@link renewOrConfirm} checks whether such work is running.
+   * Sends the statement that restarts the server's idle timeout, without awaiting it. It may be stuck behind something that the application
+   * runs directly on the driver's connection, such as a COPY. The next {@link renewOrConfirm} checks for that.
    */
   private renewSoon(): void {
     this.transaction.sendFirst(() => this.renew()).catch(() => undefined);
@@ -465,8 +478,9 @@ export class LockSession implements ConnectionGuard {
     const connection = this.openConnection;
     const ttl = Math.max(this.ttl, duration);
     const { dialect } = this.database;
-    // `limitSilence` sets the server's idle timeout anew, so it is sent only if the timeout changes, or a rollback may have undone it. On
-    // PostgreSQL it calls `set_config` directly, after which RDS Proxy no longer shares the connection with other clients.
+    // `dialect.renew` only restarts the server's idle timeout, while `limitSilence` also sets its length. That is needed only if the length
+    // changes, or a savepoint's rollback may have undone it. It is avoided otherwise, because on PostgreSQL it calls `set_config`, after
+    // which RDS Proxy no longer shares the connection with other clients.
     const renewal = duration > 0 || this.isLimitNested ? dialect.limitSilence(ttl) : dialect.renew(ttl);
     await this.send(() => connection.run(renewal, Infinity));
     this.ttl = ttl;

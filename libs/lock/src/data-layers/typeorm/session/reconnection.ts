@@ -30,8 +30,8 @@ export class Reconnection {
   private since = Infinity;
   private dropped = 0;
   /**
-   * The label by which a broken connection's session can be found in the server. The server may have granted the lock to that connection's
-   * session, and not know yet that it is broken.
+   * Identifies the server session of a connection that broke during an earlier try. That session may still hold the lock, because the
+   * server may not know yet that the connection is gone. {@link endOrphan} ends it.
    */
   private orphan: string | undefined;
 
@@ -52,7 +52,7 @@ export class Reconnection {
       (loginTimes.get(connection.driverConnection as object) ?? -Infinity) < this.since &&
       this.dropped < poolSizeOf(database.record.dataSource) &&
       wait.leftToReachDatabase > 0 &&
-      // A silent server gets no second try.
+      // A timeout is not retried on another connection, because it means that the server doesn't respond.
       !(error instanceof ResponseTimeout) &&
       database.dialect.failureOf(error) === 'unavailable';
     if (mayRetry && READ_ONLY.some((code) => hasCode(error, code)))
@@ -71,7 +71,8 @@ export class Reconnection {
     const { orphan, wait } = this;
     if (orphan === undefined) return;
     const { dialect } = this.database;
-    // An error from the server is ignored, because the session may have ended by itself in the meantime.
+    // Tries to end the broken connection's session, and resolves to whether it was still there. If the server rejects the statement, that
+    // is ignored, because the session may have ended by itself.
     const end = (): Promise<boolean> =>
       connection
         .run(dialect.adminStatements.endOrphan(orphan), wait.leftToReachDatabase, wait)

@@ -12,8 +12,8 @@ import type { LockDatabase } from './lock-database.js';
 const ownClaims = new WeakMap<Transaction, Set<string>>();
 
 /**
- * For each transaction, the keys that transactions inside it have requested on other connections, each with the inner transaction that has
- * requested it.
+ * For each outer transaction: the lock keys that its inner transactions, on other connections, have requested. Each key maps to the inner
+ * transaction, so that the outer one can wait for its end.
  */
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
