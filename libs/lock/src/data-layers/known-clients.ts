@@ -44,8 +44,8 @@ function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[]
 }
 
 /**
- * For `clsTransactions()`: the function, per kind of client, that makes the library's guards check the client's statements. Each function
- * returns an object that identifies the client and all its copies.
+ * For each kind of database client, the function that patches a client so that the library can reject unsafe statements, such as a write
+ * after a lost lock. Each returns an object that identifies the client and all its copies. `clsTransactions()` uses this table.
  */
 export const GUARDS = { Prisma: guardPrisma, Drizzle: guardDrizzle, Knex: guardKnex, Kysely: guardKysely };
 

@@ -38,15 +38,15 @@ export class HostRecord extends LayerSource implements AmbientContext {
   /** Maps each `tx` whose queries the library intercepts to the library's state of that transaction. */
   readonly transactions = new WeakMap<object, Transaction>();
   /**
-   * Whether the library intercepts the client's queries through a copy of the `tx`, as with Prisma. If so, a savepoint can get a copy of
-   * its own, even if the adapter makes no `tx` for the savepoint.
+   * Whether the library intercepts queries by giving the application a proxy of the `tx`, as it does for Prisma. If so, each savepoint can
+   * get its own proxy, even if the adapter creates no new `tx` for savepoints.
    */
   routesCopy = false;
   /** The copy of the `tx` that `txHost.tx` returns inside each savepoint. It is filled only if {@link routesCopy} is true. */
   readonly nestedTxs = new WeakMap<Level, unknown>();
   /**
-   * The hook with which `refuseLocksInside` detects a lock inside a transaction of a host that can't be patched. This field keeps the hook
-   * alive, because `addContext` holds it only weakly.
+   * A hook that detects a lock that is taken inside a transaction of this host. It is set only if the host can't be patched: see
+   * `refuseLocksInside`. `addContext` holds hooks weakly, so this field protects the hook from garbage collection.
    */
   unseen: AmbientContext | undefined;
 
@@ -63,7 +63,10 @@ export class HostRecord extends LayerSource implements AmbientContext {
     return !this.host.isTransactionActive();
   }
 
-  /** Remembers which transaction an intercepted `tx` belongs to. Call this before the application gets that `tx`. */
+  /**
+   * If the library intercepts the queries of a `tx`, remembers which transaction that `tx` belongs to. Call this before the application
+   * gets the `tx`.
+   */
   recordTx({ isRouted, tx, transaction }: LayerLink): void {
     if (isRouted) this.transactions.set(tx, transaction);
   }

@@ -22,7 +22,8 @@ import {
 export type Begin = Adapter['wrapWithTransaction'];
 
 /**
- * Runs a transaction of a `TransactionHost` that `clsTransactions()` uses. The commit waits for the work that has begun in the transaction.
+ * Replaces the adapter's `wrapWithTransaction` for a `TransactionHost` that `clsTransactions()` uses. It runs one transaction, and delays
+ * the commit until the work that was started inside has ended.
  */
 export function runFenceable(
   record: HostRecord,
@@ -46,11 +47,12 @@ export function runFenceable(
 }
 
 /**
- * Runs a transaction of a `TransactionHost` that `clsTransactions()` doesn't use, and only records the transaction's begin and end. The
- * host's adapter may be for any kind of database. Some adapters run the callback again after a conflict, and some need a synchronous
- * callback to stay synchronous.
+ * Runs a transaction of a `TransactionHost` that `clsTransactions()` doesn't use. The library only records when the transaction begins and
+ * ends, so that a lock taken inside can last until the commit.
  *
- * @param claim - takes the transaction over from the tracker of the database client, which sees it too: see `claimNextTransaction`
+ * This must work with any adapter. Some run the callback again after a conflict, and some need a synchronous callback to stay synchronous.
+ *
+ * @param claim - keeps the transaction from being tracked twice, here and by the patches of the database client: see `claimNextTransaction`
  */
 export function runObserved(
   record: HostRecord,
@@ -72,8 +74,8 @@ export function runObserved(
     void attempt?.transaction.end(false);
     attempt = new LayerLink(record, undefined, options?.isolationLevel);
     attempt.receive(tx as Handle);
-    // The tracker of the database client ends this transaction, because only the client's statements show whether the database has
-    // committed it.
+    // The library's patches of the database client may see this transaction too (`watched`). They then report its end, because only they
+    // see the statements that show whether the database has really committed.
     if (watched !== undefined) {
       watched.transaction = attempt.transaction;
       attempt.rawLevels = watched.rawLevels;
@@ -102,9 +104,10 @@ export function runObserved(
 }
 
 /**
- * On MariaDB and MySQL, returns a `tx` whose reads are checked for a snapshot that is older than a lock. The queries are not queued.
+ * On MariaDB and MySQL, wraps a `tx` so that the library can check its reads. A transaction there may read from a snapshot taken before a
+ * lock was acquired, and so miss the previous holder's writes. The wrapper doesn't queue queries.
  *
- * @param attempt - returns the current attempt of the transaction, because an adapter may run the callback again
+ * @param attempt - returns the library's state of the transaction. That state changes if the adapter retries the callback.
  */
 function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | undefined): unknown {
   if (tx === undefined || record.layer?.traits?.isMysql !== true) return undefined;
@@ -135,8 +138,8 @@ export function runWithTransaction<T>(
   const { transaction } = link;
   if (transaction.isEnding) return transaction.decided().then(() => host.withTransaction<T>(...request));
   if (transaction.refusesWrites()) return Promise.reject(transaction.refusal());
-  // REQUIRED normally just uses the open transaction. In a call with `transaction: true`, it gets a savepoint, because without the lock it
-  // would be a transaction of its own, whose writes are undone if it throws.
+  // A `@Transactional()` with the propagation REQUIRED normally just joins the open transaction. Inside a call with `transaction: true`, it
+  // gets a savepoint instead. So its writes are still undone if it throws, as they would be if the lock had begun no transaction.
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
@@ -148,23 +151,23 @@ export function runWithTransaction<T>(
   if (link.begunBy === 'lock' && optionsIn(request)?.timeout !== undefined) record.warnOnce(IGNORED_TIMEOUT);
   const canNest = link.isRouted && typeof adapterOf(host).wrapWithNestedTransaction === 'function';
   const tx = runAsInternal((): Handle => record.host.tx);
-  // If the application has a manual savepoint open, Knex would delay a new savepoint until that one ends, which may deadlock: the
-  // application may await this method first. So the library makes the savepoint itself then.
+  // Knex delays a new savepoint while the application has one open from `await tx.transaction()`. That deadlocks if the application awaits
+  // this method before it ends its own savepoint. In that case, the library creates the savepoint without Knex.
   const wouldWait = transaction.isUnderLock && hasUntrackedSavepoint(tx);
   if (propagation === 'REQUIRED' || !canNest || wouldWait)
     return transaction.inSavepoint(() => host.cls.run({ ifNested: 'inherit' }, work), natively);
   const options = request.slice(0, request.indexOf(work));
   return link.rootGate.nested({
     tx,
-    // The arguments of `begin` are unused, because the adapter reads the outer `tx` from the host, and stores the savepoint's `tx` there.
+    // Lets the adapter create the savepoint. No `tx` is passed in or out, because the adapter reads and sets `txHost.tx` itself.
     begin: (_tx, callback) =>
       native(...options, () => {
         record.transactions.set(record.host.tx, transaction);
         return callback(undefined as never);
       }),
     work: (_inner, gate) => {
-      // Prisma's adapter reuses the outer `tx` in a savepoint. So the savepoint gets a copy of that `tx`, whose queries run in the
-      // savepoint.
+      // Prisma's adapter creates no new `tx` for a savepoint. So the library makes a proxy of the outer `tx` for `txHost.tx` to return,
+      // which lets it tell the savepoint's queries from the others.
       if (record.routesCopy)
         record.nestedTxs.set(transaction.level, record.layer?.route?.(link.rootHandle, gate));
       return work();
@@ -189,7 +192,8 @@ function optionsIn(request: readonly unknown[]): Parameters<Begin>[0] | null {
 function checkIsolation(host: TransactionHost, link: LayerLink, request: readonly unknown[]): void {
   const given = optionsIn(request);
   const byDefault = adapterOf(host).defaultTxOptions?.['isolationLevel'];
-  // On MySQL and MariaDB, a transaction that a locked call has begun doesn't have the adapter's default isolation level.
+  // Normally, the enclosing transaction has the adapter's default isolation level. On MySQL and MariaDB it doesn't if a locked call has
+  // begun it, because the library then chooses the level.
   const isOverridden = link.begunBy === 'lock' && link.lockedFamily === 'mysql';
   const isDefaultWanted = /serializable/i.test(JSON.stringify(byDefault ?? ''));
   refuseStricterIsolation(

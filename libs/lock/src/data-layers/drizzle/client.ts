@@ -23,7 +23,8 @@ export const DRIZZLE: KnownClient = {
   familyOf,
   poolSize: ({ $client }: { $client?: Pool }) =>
     $client?.options?.max ?? (($client?.pool ?? $client)?.config?.connectionLimit || undefined),
-  // Without a pool, a `tx` has the same session as the client, so its queries can't be told apart, and are not intercepted.
+  // Wraps a `tx` so that the library can intercept its queries. That is impossible without a connection pool: the `tx` then shares its
+  // session with the client, so their queries can't be told apart.
   route: (tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>) =>
     tx.session === client.session ? undefined : routeDrizzle(tx, client, gate),
   discard,
@@ -111,14 +112,18 @@ function nest(tx: Drizzle, self: Drizzle, work: Work, ...more: unknown[]): Promi
 }
 
 /**
- * Returns `chosen` with the properties in which `copy` differs from `original`. The application may query through a changed copy of a `tx`
- * or session, while the library sends the query through another one, such as that of the newest savepoint. The application's changes must
- * still apply.
+ * Carries the application's changes over from one Drizzle `tx` or session to another. The application may query through a modified copy of
+ * a `tx`, while the library sends that query through another `tx`, such as that of the newest savepoint.
+ *
+ * @param copy - the application's modified copy of `original`
+ * @param chosen - the object through which the library sends the query
+ * @returns `chosen`, or a view of it with the properties in which `copy` differs from `original`.
  */
 function withChangesOf<T extends object>(copy: T | undefined, original: T, chosen: T): T {
   if (copy === undefined || copy === original) return chosen;
   const changes: Partial<T> = {};
-  // `client` is not copied, because the query must use the connection of `chosen`.
+  // Collects the properties that the application has changed on its copy. `client` is left out, because it is the connection, and the query
+  // must run on the connection of `chosen`.
   for (const name in copy)
     if (name !== 'client' && typeof copy[name] !== 'function' && copy[name] !== original[name])
       changes[name] = copy[name];
@@ -173,8 +178,8 @@ export function parametersOf({ params = [] }: Query, values: unknown): readonly 
 }
 
 /**
- * Returns a replacement for `prepareQuery`, or a similar method, of a `tx`'s session. The statements that it prepares are executed through
- * the `QueryGate`, which decides when and whether they run.
+ * Returns a replacement for a method such as `prepareQuery` on the session of a `tx`. A statement from the replacement doesn't execute
+ * directly. It goes through the transaction's `QueryGate`, which may delay or reject the statement.
  */
 export function routePrepare(
   name: string,

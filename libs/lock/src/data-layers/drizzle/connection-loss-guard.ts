@@ -65,11 +65,11 @@ async function beginOnPg<T>(
   try {
     return await beginOn(view)((tx) => {
       seen.hasBegun = true;
-      // Drizzle recognizes a pool by its class. If it has not recognized this pool, the `tx` has no connection of its own, so the call
-      // fails.
+      // Fails if Drizzle has not taken a separate connection for the transaction. That happens if Drizzle mistakes the pool for a single
+      // connection, because it recognizes pools by their class.
       if (tx.session === view) return Promise.reject(missingPoolError());
-      // If a tracing library has bound `transaction` to the original session, the proxy of the pool was not used. The connection is then
-      // taken from the `tx`.
+      // Normally, the proxy of the pool above has seen the transaction's connection, and listens for its errors. A tracing library can
+      // bypass that proxy by binding `transaction` to the original session. The connection is then taken from the `tx`.
       if (seen.client === undefined) listenTo(tx.session.client as PgClient);
       return work(tx);
     }, config);
@@ -112,14 +112,17 @@ async function connectGuarded(pool: PgPool): Promise<PgClient> {
  */
 function guardHandOver(client: PgClient): void {
   client.on?.('error', ignore);
-  // By the next microtask, `pg` has read the messages that had arrived. Later errors are left to the code that has got the connection.
+  // Removes the listener in the next microtask. By then, `pg` has processed the server's messages that had already arrived, and the code
+  // that requested the connection is responsible for its errors.
   void Promise.resolve().then(() => client.off?.('error', ignore));
 }
 
 /**
- * Begins a transaction on postgres.js, whose callback never settles once the connection has closed. The driver rejects as soon as the
- * connection closes, while the callback still runs, and would crash on sending its ROLLBACK afterwards. This is needed here because the
- * read-only transaction of a read that outlives a rollback has no `Ending` object to prevent that.
+ * Begins a transaction on postgres.js, and keeps that driver from crashing if the connection closes meanwhile. The driver would crash on
+ * the ROLLBACK that it sends when the callback ends. So once the connection has closed, the callback's promise never settles. The caller
+ * still gets an error, because the driver rejects as soon as the connection closes.
+ *
+ * The class `Ending` does the same for most transactions, but not for the read-only ones in which late reads run after a rollback.
  */
 function beginOnPostgresJs<T>(begin: Begin, work: Work<T>, config?: Config): Promise<T> {
   let isClosed = false;

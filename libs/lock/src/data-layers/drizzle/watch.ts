@@ -1,12 +1,15 @@
 /**
- * What the library wraps in Drizzle with or without its data layer. A patch is never removed. `primary-reads.ts` has two more.
+ * Patches every Drizzle client, even without `drizzleTransactions()`, so that the library sees its statements and transactions. A patch is
+ * never removed. `primary-reads.ts` has two more.
  *
- * | where                       | what                                 | why                                                   |
- * | --------------------------- | ------------------------------------ | ----------------------------------------------------- |
- * | the class of its statements | `execute` and `all`                  | each statement passes the guards                      |
- * | the class of its sessions   | each `prepare…Query`, `transaction`  | a statement shows its client and its transaction      |
- * | the client's session        | `transaction`                        | without a layer, a lock inside lasts until the commit |
- * | each such `tx`              | `transaction`                        | postgres.js makes savepoints past the session         |
+ * | where                | what                           | why                                                            |
+ * | -------------------- | ------------------------------ | -------------------------------------------------------------- |
+ * | the statement class  | `execute`, `all`               | to reject unsafe statements, such as a write after a lost lock |
+ * | the session class    | `prepare…Query`, `transaction` | to know the client and the transaction of each statement       |
+ * | the client's session | `transaction`                  | to keep a lock that is taken inside until the commit           |
+ * | each `tx`            | `transaction`                  | to see the savepoints of postgres.js, which bypass the session |
+ *
+ * The last two patches apply only without `drizzleTransactions()`.
  */
 import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
@@ -79,7 +82,8 @@ const { pools, roots } = processGlobal('drizzle', () => ({
 }));
 
 function track(tx: Database, root: Database, own: ObservedTransaction): Database {
-  // Without a pool, the `tx` has the client's own session, which must not be marked as belonging to one transaction.
+  // The code below marks the session of the `tx` as belonging to this transaction. That is skipped for a client without a pool, because its
+  // `tx` shares the session that all other queries use.
   if (tx.session === root.session || own.family === undefined) return tx;
   Reflect.set(Object(tx.session) as object, OWN, own);
   wrapMethod(tx, 'transaction', (begin, [work, ...more]: [Work]) =>
@@ -89,14 +93,17 @@ function track(tx: Database, root: Database, own: ObservedTransaction): Database
 }
 
 /**
- * Makes the library's guards check each statement of a Drizzle client. Returns an object that identifies the client and all its copies.
- * Call this before `patchQueries`: that patch must be the outer one, so that a statement is moved into a locked call's transaction before
- * it is checked.
+ * Patches a Drizzle client so that the library can reject unsafe statements, such as a write after a lost lock. Returns an object that
+ * identifies the client and all its copies.
+ *
+ * Call this before `patchQueries`, which moves statements into a locked call's transaction. That patch then wraps this one, so a statement
+ * is moved first, and checked afterwards.
  */
 export function guardDrizzle(client: object): object | undefined {
   const root = rootOf(client);
   sendLazyQueriesOutside();
-  // A client of SQLite, which has `resultKind`, is not guarded: its queries may be synchronous, and the guards reject through a promise.
+  // The statements of SQLite clients, which have `resultKind`, are not checked. Their queries may be synchronous, but the library rejects a
+  // statement by returning a rejected promise.
   if (root === undefined || 'resultKind' in root) return undefined;
   const { session } = root;
   const ofSessions = session.constructor.prototype as object;
@@ -107,8 +114,8 @@ export function guardDrizzle(client: object): object | undefined {
   for (const method of SEND_METHODS) {
     guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
-      // The guards may send a query of their own only for a statement outside a transaction. Inside one, a query through the pool could
-      // wait for the very connection that the transaction holds.
+      // To check a statement, the library may need a query of its own (`ask`), which goes through the pool. That is allowed only outside a
+      // transaction. Inside one, the query could wait for the very connection that the transaction holds.
       const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
       return {
         statement: self.queryString ?? self.query.sql,
@@ -140,8 +147,8 @@ function recordOrigins(ofSessions: object): void {
 function comesFrom(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
   const origin = statement[ORIGIN];
   if (!isPool(pool)) return false;
-  // A statement without an origin was prepared before the session was patched. It is matched by its logger and its pool. In Drizzle 1.0, it
-  // shows only the logger.
+  // `origin` is the session that prepared the statement, and is unknown if that happened before the library's patch. The statement's logger
+  // and pool are then compared instead. In Drizzle 1.0, a statement exposes only its logger.
   if (origin === undefined)
     return statement.logger === logger && ((statement as Partial<Statement>).client ?? pool) === pool;
   return origin.dialect === dialect && (isPool(origin.client) ? origin.client : pools.get(dialect)) === pool;

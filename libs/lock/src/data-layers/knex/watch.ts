@@ -1,11 +1,11 @@
 /**
- * What the library wraps in Knex, which has no hook around a transaction or a statement. A patch is never removed.
+ * Patches Knex so that the library sees its statements and transactions, because Knex has no hook around either. A patch is never removed.
  *
- * | where                           | what                               | why                                  |
- * | ------------------------------- | ---------------------------------- | ------------------------------------ |
- * | the class of its dialect client | `query`                            | each statement passes the guards     |
- * | its context                     | `transaction` and `withUserParams` | a lock inside lasts until the commit |
- * | a `tx` without a callback       | `commit`                           | Knex would hide a rejected COMMIT    |
+ * | where                     | what                            | why                                                            |
+ * | ------------------------- | ------------------------------- | -------------------------------------------------------------- |
+ * | the dialect client class  | `query`                         | to reject unsafe statements, such as a write after a lost lock |
+ * | the instance's `context`  | `transaction`, `withUserParams` | to keep a lock that is taken inside until the commit           |
+ * | a `tx` without a callback | `commit`                        | to report a rejected COMMIT, which Knex would hide             |
  */
 import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
@@ -40,8 +40,10 @@ export const KNEX_WATCH: ClientWatch = {
 const byConnection = processGlobal('knex', () => new WeakMap<object, ObservedTransaction>());
 
 /**
- * Makes the library's guards check each statement of a Knex instance. Returns the instance's logger, which identifies the instance and all
- * its copies. The options can't serve for that, because `withUserParams()` copies them.
+ * Patches a Knex instance so that the library can reject unsafe statements, such as a write after a lost lock.
+ *
+ * @returns the instance's logger, as an identity that the instance shares with all its copies. The options object wouldn't do, because
+ *   `withUserParams()` copies it.
  */
 export function guardKnex(knex: object): object {
   const { client } = knex as Knex;
@@ -59,8 +61,8 @@ export function trackKnex(given: object, isolation?: unknown): ObservedTransacti
   const tx = given as Knex;
   const ask = (sql: string): Promise<unknown> => KNEX.query(tx as never, sql);
   const own = new ObservedTransaction({ family: familyOf(tx), isolation, ask, showsReads: true });
-  // Registers the transaction's connection. That happens before its first statement is sent, because each statement requests the connection
-  // too, and gets it later than this call.
+  // Maps the connection to this transaction, so that later statements can be attributed to the transaction. This is asynchronous, but ends
+  // before the first statement is sent: each statement also calls `acquireConnection()`, and gets its result after this call.
   tx.client
     .acquireConnection()
     .then((connection) => byConnection.set(connection as object, own))

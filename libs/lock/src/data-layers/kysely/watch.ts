@@ -1,11 +1,12 @@
 /**
- * What the library wraps in Kysely, whose plugins can't see which transaction a query is in. A patch is never removed.
+ * Patches Kysely so that the library sees its statements and transactions. A plugin wouldn't do, because plugins can't see which
+ * transaction a query is in. A patch is never removed.
  *
- * | where                                    | what                                            | why                                  |
- * | ---------------------------------------- | ----------------------------------------------- | ------------------------------------ |
- * | the class of its executors               | `executeQuery`                                  | each statement passes the guards     |
- * | the classes of its transactions' builders | `execute`, and the two methods that copy them  | a lock inside lasts until the commit |
- * | each `tx`, and its executor              | the methods that send a statement, or copy them | a statement shows its transaction    |
+ * | where                       | what                               | why                                                            |
+ * | --------------------------- | ---------------------------------- | -------------------------------------------------------------- |
+ * | the executor class          | `executeQuery`                     | to reject unsafe statements, such as a write after a lost lock |
+ * | transaction builder classes | `execute`, and two copying methods | to keep a lock that is taken inside until the commit           |
+ * | each `tx` and its executor  | the methods that send or copy      | to know the transaction of each statement                      |
  */
 import { guardClass } from '../shared/statement-guard-patch.js';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
@@ -27,8 +28,8 @@ import {
 } from './client.js';
 
 /**
- * The key of a hidden property that holds the transaction of a query. It is on the query, because the executor of a `startTransaction()`
- * passes its queries on to another executor.
+ * The key of a hidden property on a Kysely query, which says in which transaction the query was sent. Marking the executor instead wouldn't
+ * work, because the executor of a `startTransaction()` passes its queries on to another executor.
  */
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
@@ -53,7 +54,8 @@ export const KYSELY_WATCH: ClientWatch = {
 };
 
 /**
- * Makes the library's guards check each statement of a Kysely instance. Returns an object that identifies the instance and all its copies.
+ * Patches a Kysely instance so that the library can reject unsafe statements, such as a write after a lost lock. Returns an object that
+ * identifies the instance and all its copies.
  */
 export function guardKysely(client: object): object {
   const executor = (client as Kysely).getExecutor();
@@ -102,8 +104,8 @@ function watchTransactions(client: Kysely): void {
     wrapMethod(ofBuilders, 'execute', (begin, args, self) =>
       transactions.run(begin, args, (tx: object) => trackKysely(tx, levels.get(self))),
     );
-    // A transaction from `startTransaction()` is tracked, but keeps no lock until its commit. Only watched clients count, because
-    // MikroORM's internal client has the same classes, and MikroORM's patches track its transactions.
+    // Also tracks transactions from `startTransaction()`, although a lock is not kept until their commit. The patch is on a class, so it
+    // sees MikroORM's internal Kysely client too. That client is skipped, because the patches for MikroORM track its transactions.
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;

@@ -1,6 +1,6 @@
 /**
- * Makes the queries, savepoints and commits of MikroORM 6 pass the transaction's `QueryGate`, which decides when and whether they run.
- * MikroORM 6 uses Knex transactions without a callback, and awaits their `executionPromise`.
+ * Wraps the Knex transactions that MikroORM 6 begins, so that the library can delay or reject their queries, savepoints and commits (see
+ * `QueryGate`). MikroORM 6 begins them without a callback, and awaits their `executionPromise` to learn how they ended.
  */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import type { ClientGate } from '../../contracts/internal/database-client.js';
@@ -26,7 +26,8 @@ export function routeKnexTx(
   const route = (on: Knex, onGate: QueryGate<Knex>): void => {
     const withCallback = routeKnex(on, knex, onGate).context.transaction;
     on.context.transaction = async (work, ...more) => {
-      // MikroORM begins its savepoints without a callback. A callback comes from the application, or from Knex's `batchInsert()`.
+      // A savepoint with a callback comes from the application or from Knex's `batchInsert()`, and the general wrapper for Knex handles it.
+      // The code below is for MikroORM's own savepoints, which have no callback.
       if (typeof work === 'function') return withCallback(work, ...more);
       const open = await openSavepoint(onGate, { tx: on, begin: nest });
       if (open === undefined) return afresh();
@@ -35,8 +36,8 @@ export function routeKnexTx(
     };
   };
   route(tx, gate);
-  // `commit()` and `rollback()` wait at the `QueryGate` as a whole, and then send their statement directly. The COMMIT statement itself
-  // can't wait there, because Knex rejects all queries once it has requested that statement.
+  // A whole `commit()` or `rollback()` call waits in the transaction's query queue (`QueryGate`), and then sends its SQL past that queue.
+  // Queueing only the COMMIT statement wouldn't work: once Knex has requested it, Knex rejects the queries that are still waiting.
   const { query } = tx.client;
   // Sends the ROLLBACK, and discards the connection if it times out. That is detected on the statement, because Knex's `rollback()` never
   // rejects.
@@ -60,10 +61,10 @@ export function routeKnexTx(
 }
 
 /**
- * Returns the `tx` of a savepoint, with a `commit()` and a `rollback()` that end the savepoint through the library. MikroORM calls
- * `commit()` even after the application has rolled the savepoint back. As in Knex, that fails only if `rollback()` was given an error.
+ * Returns the `tx` of a savepoint, with a `commit()` and a `rollback()` that end the savepoint through the library.
  *
- * Under a lock, a second rollback to the same savepoint does nothing.
+ * MikroORM calls `commit()` even after the application has called `rollback()`. As in plain Knex, that commit rejects only if `rollback()`
+ * was given an error. Under a lock, a second `rollback()` does nothing.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
   return endWith(tx, keep, (error) => {

@@ -83,13 +83,13 @@ async function nest(
 }
 
 /**
- * Returns the `tx` of a savepoint, with methods that release or roll back the savepoint through the library. Kysely also lets a `tx` end an
- * enclosing savepoint by its name, so a call with another name is passed on to `outer` as well.
+ * Returns the `tx` of a savepoint, whose `releaseSavepoint()` and `rollbackToSavepoint()` go through the library. In Kysely, these methods
+ * may also name an enclosing savepoint. Such a call ends this savepoint first, and is then passed on to the enclosing `tx` (`outer`).
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, savepoint: Savepoint): Kysely {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
-  // In SQL, a savepoint still exists after a rollback to it. Without a lock, the application may write in it and end it again, which is
-  // left to Kysely. Under a lock, a second rollback to it does nothing.
+  // In SQL, a savepoint still exists after a rollback to it, so the application may release it or roll back to it again. If the transaction
+  // has no lock, Kysely sends those later commands as usual. If it has a lock, a second rollback does nothing.
   let isRolledBack = false;
   const isLeftToKysely = (): boolean =>
     isRolledBack && handleRegistry.get(tx)?.transaction.isUnderLock === false;
@@ -102,8 +102,9 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
     async (name) => {
       await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
       isRolledBack = true;
-      // Without a lock, the ROLLBACK TO SAVEPOINT is always sent, and its error is passed on. After a deadlock or a raw ROLLBACK, only that
-      // error keeps MikroORM from reporting a successful commit.
+      // If the transaction has no lock, this makes sure that ROLLBACK TO SAVEPOINT was sent, and throws its error. The statement fails if a
+      // deadlock or a raw ROLLBACK has ended the whole transaction. Without that error, MikroORM would go on and report a successful
+      // commit.
       if (isLeftToKysely()) await (savepoint.rollback ??= rollbackToSavepoint(savepoint.sentName).execute());
       if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
     },

@@ -78,8 +78,8 @@ export const loadedNamesOf = (entity: object): Set<string> => stateOf(entity).__
 /** The values that the row had when it was last read or flushed. A new entity has none. */
 export const snapshotOf = (entity: object): Data | undefined => stateOf(entity).__originalEntityData;
 /**
- * Returns the schema from which an entity was loaded. Undefined if the entity's class has a fixed schema, because such an entity doesn't
- * show which schema its query has named.
+ * Returns the database schema from which an entity was loaded, such as a tenant's. Undefined if the entity's class declares a fixed schema,
+ * because the entity then doesn't show which `schema` its query was given.
  */
 export const schemaOf = (entity: object): string | undefined =>
   hasFixedSchema(metaOf(entity)) ? undefined : stateOf(entity).__schema;
@@ -98,7 +98,8 @@ export function setLoaded(entity: object, snapshot: Data): void {
 }
 
 /**
- * The private state that is shared when a second object of a row becomes an alias of the caller's entity (`entities/entity-hand-over.ts`).
+ * The private fields that two entity instances of the same row share, once the library has made one an alias of the other
+ * (`entities/entity-hand-over.ts`).
  */
 export const ALIASED_STATE: readonly (keyof State)[] = ['__em', '__initialized', '__originalEntityData'];
 
@@ -226,7 +227,7 @@ export function sampleBuilder(em: EntityManager): object | undefined {
   return meta && driver.createQueryBuilder(nameOf(meta));
 }
 
-/** MikroORM 6 finds an entity by the name of its class, and 7 by the class. */
+/** Returns the value by which MikroORM's methods identify an entity type: the class name in MikroORM 6, and the class itself in 7. */
 export function nameOf(meta: EntityMetadata): EntityName<object> {
   return (IS_VERSION_6 ? meta.className : meta.class) as EntityName<object>;
 }
@@ -238,8 +239,8 @@ export function nameOf(meta: EntityMetadata): EntityName<object> {
  */
 export function checkMembers(global: EntityManager): void {
   const em = global.fork();
-  // An entity gets most of its private state only when it is used, so the names are searched in the source text of the classes that set
-  // them. If the application is compiled to bytecode, there is no source text, and this part is skipped.
+  // Checks the names of the private fields that MikroORM keeps per entity. A sample entity wouldn't show them, because most are set only on
+  // use. So they are searched for in the source text of MikroORM's classes. That is skipped if the application is compiled to bytecode.
   const words = new Set([WrappedEntity, UnitOfWork, EntityFactory].join().match(/\w+/g));
   const builder = sampleBuilder(em);
   const missing = [

@@ -1,6 +1,6 @@
 /**
- * What the library wraps in MikroORM, with or without its data layer. MikroORM's statements pass the guards in the client that it uses
- * internally, which is Knex in version 6, and Kysely in version 7.
+ * Patches every MikroORM instance, even without `mikroOrmTransactions()`, so that the library sees its transactions, and can reject unsafe
+ * statements. The statements are checked in MikroORM's internal SQL client: Knex in version 6, and Kysely in version 7.
  */
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { LockError } from '../../contracts/lock-error.js';
@@ -27,13 +27,16 @@ export const MIKRO_ORM_WATCH: ClientWatch = {
     if (isFirstPatch(connection, 'guards')) guardStatements(value, connection);
     watchTransactions(value, connection);
   },
-  // No argument counts as a transaction here, because MikroORM's transactions are found through the entity manager.
+  // For other ORMs, a `tx` among a locked method's arguments shows an open transaction. MikroORM's transactions are found through the
+  // entity manager instead, so no argument counts.
   isOpenTransaction: () => false,
 };
 
 /**
- * Makes the library's guards check each statement of MikroORM's internal Knex or Kysely client. Returns an object that identifies the
- * client and all its copies. This can't be done once at startup, because MikroORM creates the client late, and again when it reconnects.
+ * Patches MikroORM's internal Knex or Kysely client so that the library can reject unsafe statements, such as a write after a lost lock.
+ * Returns an object that identifies the client and all its copies.
+ *
+ * This is called repeatedly, and not once at startup, because MikroORM creates the client late, and again when it reconnects.
  */
 export function guardMikroOrm(connection: { getKnex?(): object; getClient?(): object }): object | undefined {
   if (connection.getKnex !== undefined) return guardKnex(connection.getKnex());
@@ -69,11 +72,12 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       guardMikroOrm(connection);
       if (typeof tx === 'function') byTx.set(tx, trackKnex(tx));
       else if (hasMethods(tx, 'getExecutor')) byTx.set(tx, trackKysely(tx, undefined, true));
-      // Any other `tx` is a transaction of MongoDB, which takes no SQL.
+      // A `tx` that is neither Knex's nor Kysely's belongs to MongoDB. It is tracked too, but the library can send no SQL in it.
       else byTx.set(tx, new ObservedTransaction({ family: undefined, ask: () => Promise.resolve([]) }));
     };
     const events = new TransactionEvents(orm.em, {
-      // Knex is patched before the transaction begins, because a transaction keeps the `query` method that its class has at that moment.
+      // Knex must be patched before the transaction begins. A Knex transaction saves the client's `query` method when it begins, and would
+      // miss a later patch.
       beforeBegin: () => hasMethods(connection, 'getKnex') && guardMikroOrm(connection),
       begun,
       beforeCommit: (tx) => byTx.get(tx)?.transaction?.checkLocks(),
@@ -95,8 +99,9 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       } catch (error) {
         const own = byTx.get(args[0]);
         const ending = own?.hasEndResponse === true ? own.end(false) : undefined;
-        // The end is awaited only if the COMMIT itself has failed. If a subscriber has thrown after the commit, the caller's `rollback()`
-        // needs the entity manager's transaction, which is removed when the `afterCommit()` callbacks run.
+        // Waits for the library's cleanup only if the COMMIT itself has failed. The error may also come from a subscriber, after a
+        // successful commit. The caller then calls `rollback()`, which needs the transaction that the cleanup would remove from the entity
+        // manager.
         if (own?.isCommitted === false) await ending;
         throw error;
       }

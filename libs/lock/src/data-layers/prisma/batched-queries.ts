@@ -1,9 +1,10 @@
 /**
- * Sends the queries of a `$transaction([...])` that has become a savepoint, by the rules of `lazy-query-reruns.ts`.
+ * Sends the queries of a `$transaction([...])` that the library has turned into a savepoint. `lazy-query-reruns.ts` says when a query that
+ * has already run must run again.
  *
- * A query of Prisma remembers its first result, even after a rollback. Prisma sends it again only if it is given a transaction object of
- * the kind `batch`. So to repeat a query, the library gives it a fake one, a {@link Repeat}. The data layer replaces that with the real
- * transaction before Prisma or an extension reads it.
+ * Running a query again needs a trick, because a Prisma query caches its first result, even after a rollback. Prisma resends it only for a
+ * transaction object of the kind `batch`. So the library passes a fake one ({@link Repeat}), and swaps in the real transaction before
+ * Prisma or an extension uses it.
  */
 import { handleRegistry, levelOf } from '../../transactions/handle-registry.js';
 import type { Level } from '../../transactions/state/transaction-level.js';
@@ -12,7 +13,8 @@ import type { Handle, LazyQuery, Request } from './private-members.js';
 
 interface Repeat extends Handle {
   /**
-   * A resolved promise in place of the one that Prisma's own batches have. Prisma calls its `then` when an extension passes the query on.
+   * Prisma expects this promise on each transaction object of the kind `batch`, and calls its `then` when an extension passes the query on.
+   * Here it is already resolved. It has nothing to do with the library's locks.
    */
   readonly lock: Promise<void>;
   /** The real transaction or savepoint in which the repeated query runs. Undefined if it runs outside a transaction. */
@@ -28,15 +30,18 @@ export class BatchedQueries {
    */
   private readonly levels = new WeakMap<PromiseLike<unknown>, Level>();
   /**
-   * The savepoints in which a query was started, but for which Prisma has made no request yet. If none comes, Prisma has reused an earlier
-   * result of the query.
+   * The savepoints in which the library has started a query, but for which Prisma has sent no request yet. A savepoint that stays in this
+   * set shows that Prisma has answered the query from its cached earlier result.
    */
   private readonly unused = new WeakSet<Handle>();
 
   /** @param joined - returns Prisma's object for the transaction in which the running code's queries must run, if there is one */
   constructor(private readonly joined: () => Handle | undefined) {}
 
-  /** Called with each request of Prisma. If the request has the fake transaction of a repeated query, returns it with the real one. */
+  /**
+   * Sees each request of Prisma before it is sent. To make Prisma run a query again, the library gives the query a fake transaction ({@link
+   * Repeat}). This replaces the fake with the real transaction.
+   */
   receive(request: Request): Request {
     const handle = request.transaction;
     if (handle === undefined) return request;
@@ -46,7 +51,10 @@ export class BatchedQueries {
       : request;
   }
 
-  /** Records the transaction or savepoint in which a request runs, if that has a lock. Returns `result`. */
+  /**
+   * Remembers in which transaction or savepoint a request runs, so that a later `$transaction([...])` with the same query can tell whether
+   * the result was rolled back. Only transactions with a lock count. Returns `result`.
+   */
   recordResult(handle: Handle | undefined, result: Promise<unknown>): Promise<unknown> {
     const level = levelIn(handle);
     if (level !== undefined) this.levels.set(result, level);
@@ -109,7 +117,9 @@ function isRepeat(handle: Handle): handle is Repeat {
 }
 
 /**
- * Returns the transaction or savepoint in which the running code's query on this `handle` runs. Undefined if the transaction has no lock.
+ * Returns the library's record of the transaction or savepoint in which a query would run now. Undefined if the transaction has no lock.
+ *
+ * @param handle - Prisma's internal transaction object, from the query's request
  */
 function levelIn(handle: Handle | undefined): Level | undefined {
   const target = handle && handleRegistry.get(handle);

@@ -41,7 +41,10 @@ const DEFAULT_POOL_SIZE = 10;
 type Members = Record<string | symbol, unknown>;
 type Work = (tx: Members) => Promise<unknown>;
 
-/** For each wrapped lazy query, a function that runs the query inside a `$transaction([...])`, on the `tx` of that batch. */
+/**
+ * Maps each Prisma query that the library has wrapped to a function that runs it as part of a `$transaction([...])`. The function gets the
+ * `tx` and the savepoint to run in.
+ */
 const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unknown>>();
 
 /**
@@ -127,7 +130,8 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
 /**
  * Runs the queries of a `$transaction([...])` one after the other.
  *
- * @param level - the savepoint of the batch. Without one, the batch counts as rolled back only if one of its queries fails.
+ * @param level - the savepoint in which they run, which later tells whether their results were rolled back. Without a savepoint, the
+ *   results count as rolled back only if one of the queries fails.
  */
 async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
   const own = { isUndone: false };
@@ -147,8 +151,8 @@ export function isOperation(value: unknown): value is Members {
 }
 
 /**
- * Which tables an operation on a model reads and writes. A write can reach other models through their relations. On MariaDB and MySQL, the
- * write of a single row reads it, too.
+ * Returns which tables a Prisma operation, such as `user.update`, reads and writes. The tables of a write are 'unknown', because a nested
+ * write can reach related models. A write of a single row counts as a read too, because on MariaDB and MySQL Prisma also selects the row.
  */
 export function effectsOf(model: string, action: string): Effects {
   if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };

@@ -1,22 +1,21 @@
 /**
- * Everything that `prismaTransactions()` changes in Prisma: five methods of one client, and one of the class of its adapter for `pg`.
- * A patch is never removed.
+ * The patches with which `prismaTransactions()` runs a client's queries in the transaction of a locked call. A patch is never removed.
  *
- * | method                     | why                                                                                                 |
- * | -------------------------- | --------------------------------------------------------------------------------------------------- |
- * | `_request`                 | chooses the transaction before extensions choose a replica, and before `findUnique` calls are merged |
- * | `_executeRequest`          | passes the gate after the extensions, which may send queries of their own                           |
- * | `_transactionWithCallback` | makes a savepoint in a locked call. Elsewhere it makes a lock inside last until the commit          |
- * | `_transactionWithArray`    | makes a savepoint in a locked call                                                                  |
- * | `$disconnect`              | waits for transactional calls. Nest runs `onModuleDestroy` before they end, and Prisma would undo them |
- * | the adapter's `startTransaction` | ends a connection whose ROLLBACK has timed out, for every client of the process: see `rollback-timeout-guard.ts` |
+ * | method                     | why                                                                                                  |
+ * | -------------------------- | ---------------------------------------------------------------------------------------------------- |
+ * | `_request`                 | to choose a query's transaction, before extensions choose a replica or `findUnique` calls are merged |
+ * | `_executeRequest`          | to delay or reject a request. This comes after the extensions, which may send queries of their own   |
+ * | `_transactionWithCallback` | to make a savepoint inside a locked call, and elsewhere to keep a lock taken inside until the commit |
+ * | `_transactionWithArray`    | to make a savepoint inside a locked call                                                             |
+ * | `$disconnect`              | to wait for running calls, whose transactions a disconnect in `onModuleDestroy` would roll back      |
  *
- * With the extension for replicas, `_request` is wrapped once more: see `primary-reads.ts`.
+ * Other files have more patches:
+ * - `rollback-timeout-guard.ts` patches the adapter class for `pg`, for the whole process, to close a connection whose ROLLBACK timed out.
+ * - `primary-reads.ts` wraps `_request` once more if the client has the extension for replicas.
+ * - `batched-queries.ts` replaces `then`, `catch` and `finally` on a query that was in a `$transaction([...])`.
  *
- * A query that was in such an array gets its own `then`, `catch` and `finally`: see `batched-queries.ts`.
- *
- * Prisma has no public hook for this. A query extension makes a new client, which the services don't have. A proxy misses the delegates
- * and extended clients that services keep. The driver adapter gets the queries of several requests as one.
+ * No public API of Prisma can do this. A query extension makes a new client, which the services don't have. A proxy misses the models and
+ * extended clients that services have saved. The driver adapter gets the queries of several requests merged into one.
  */
 import { wrapMethod } from '../../utils/wrap-method.js';
 import type { Client } from './private-members.js';

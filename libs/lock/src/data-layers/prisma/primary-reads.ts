@@ -4,14 +4,15 @@ import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
 import { withQueryCallbacks, type Client } from './private-members.js';
 
 /**
- * Sends reads inside a lock to the primary, if the client has `@prisma/extension-read-replicas`. That extension never sends a query of a
- * transaction to a replica. So inside a lock, the extension is told that the query has a transaction. Other extensions see no change.
+ * Sends reads inside a lock to the primary database, because a replica may lack the previous holder's writes. This is for clients with
+ * `@prisma/extension-read-replicas`, which uses the primary for every query of a transaction. So inside a lock, the library pretends to
+ * that one extension that each query is in a transaction.
  */
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
-    // `$primary()` returns the client as it was before the replica extension. The number of that client's query callbacks is thus the index
-    // of the replica extension's callback.
+    // Finds the replica extension's query callback among those of all extensions. `$primary()` returns the client as it was before that
+    // extension was added. So if that client has n callbacks, the wanted one has the index n.
     const before =
       isInsideLock() && self._extensions?.getAllClientExtensions?.()?.$primary?.call(self)._extensions;
     if (!before) return send(...args);

@@ -1,7 +1,9 @@
 /**
- * If a ROLLBACK times out before it is sent, Prisma releases the connection of `pg` to the pool, and the connection's next user commits the
- * failed work. Prisma exposes no connection, and also rolls back by its own `timeout`. So the class of its adapter is patched to end such a
- * connection.
+ * Closes a `pg` connection whose ROLLBACK has timed out before it was sent. Prisma would return that connection to the pool with its
+ * transaction still open, and the next COMMIT on it would store the failed writes.
+ *
+ * The patch is on the class of Prisma's driver adapter, because Prisma exposes no connection, and also starts rollbacks by itself when its
+ * `timeout` expires.
  */
 import { READ_TIMEOUT } from '../../contracts/internal/database-client.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';

@@ -21,8 +21,9 @@ export class TenantWatch {
   private readonly levelsWithSetting = new WeakSet<Level>();
 
   /**
-   * Returns the client and the request to use in place of the given ones. They record in `request.internals` whether an extension reads
-   * `__internalParams`, which is how an extension finds out about a transaction.
+   * Prepares a request so that the library learns whether a Prisma extension checks for a transaction, by reading `__internalParams`. Such
+   * an extension may skip setting the tenant. Returns the client and the request to send instead. The answer appears in
+   * `request.internals`.
    */
   observe(link: LayerLink, self: Client, request: Request): readonly [Client, Request] {
     if (!this.watches(link)) return [self, request];
@@ -42,7 +43,8 @@ export class TenantWatch {
    * request has the connection. Send the request only after the returned promise, if any, has resolved.
    */
   check(link: LayerLink, request: Request): Promise<void> | undefined {
-    // The library's own statements are ignored: writing the fencing token changes a setting too, which must not count as setting a tenant.
+    // The code below records which statements change a PostgreSQL setting, as a sign that the tenant was set. The library's own statements
+    // are skipped, because writing the fencing token changes a setting too.
     if (!this.watches(link) || internalFrame() !== undefined) return undefined;
     const { newestLevel } = link.transaction;
     if (request.model === undefined) {

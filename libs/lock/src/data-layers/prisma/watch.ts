@@ -1,10 +1,11 @@
 /**
- * What the library wraps in Prisma with or without its data layer. A patch is never removed. `primary-reads.ts` has one more.
+ * Patches every Prisma client, even without `prismaTransactions()`, so that the library sees its requests and transactions. A patch is
+ * never removed. `primary-reads.ts` has one more.
  *
- * | where                   | what              | why                                                                   |
- * | ----------------------- | ----------------- | --------------------------------------------------------------------- |
- * | the class of the client | `_executeRequest` | each request passes the guards, after the extensions                  |
- * | the client              | `$transaction`    | without a layer, a lock inside lasts until the commit                 |
+ * | where            | what              | why                                                                                        |
+ * | ---------------- | ----------------- | ------------------------------------------------------------------------------------------ |
+ * | the client class | `_executeRequest` | to reject unsafe requests, such as a write after a lost lock, once the extensions have run |
+ * | the client       | `$transaction`    | to keep a lock that is taken inside until the commit, without `prismaTransactions()`       |
  */
 import { isProxy } from 'node:util/types';
 import { guardClass } from '../shared/statement-guard-patch.js';
@@ -45,13 +46,14 @@ export const PRISMA_WATCH: ClientWatch = {
 const byHandle = processGlobal('prisma', () => new WeakMap<Handle, ObservedTransaction>());
 
 /**
- * Makes the library's guards check each request of a Prisma client. Returns an object that identifies the client and all its extended
- * forms.
+ * Patches a Prisma client so that the library can reject unsafe requests, such as a write after a lost lock. Returns an object that
+ * identifies the client and all clients that `$extends` makes of it.
  */
 export function guardPrisma(client: object): object {
   const root = rootOf(client) as Client;
   guardClass(root, '_executeRequest', ({ _originalClient: self }: Client, [request]: [Request]) => {
-    // Only an interactive transaction (`itx`) counts. A `$transaction([...])` has no connection yet when its requests come here.
+    // Finds the request's transaction, but only an interactive one (`itx`). The requests of a `$transaction([...])` count as having none,
+    // because at this point their transaction has no connection yet.
     const handle = request.transaction?.kind === 'itx' ? request.transaction : undefined;
     return {
       statement: statementOf(request),
@@ -94,7 +96,8 @@ function watchTransactions(root: Client, transactions: ClientTransactions): void
         return own;
       });
     }
-    // `self` is a `tx` here, so its `$transaction()` makes a savepoint in the transaction of that `tx`.
+    // Here, `$transaction()` was called on a `tx`, and not on the client. So it creates a savepoint, which is tracked as part of the
+    // enclosing transaction.
     const own = byHandle.get(handleIn(self));
     if (own === undefined) return begin(...args);
     return own.nest(() =>

@@ -4,12 +4,11 @@ import { hasConnection } from '../../transactions/state/internal-statement-conte
 import type { Transaction } from './sequelize-context.js';
 
 /**
- * Delays a transaction's `commit()` and `rollback()` until its queued queries have run. Sequelize rejects queries as soon as either method
- * is called, even queries that already wait for the connection.
+ * Delays a transaction's `commit()` and `rollback()` until its queued queries have run. Without the delay, both methods set `tx.finished`
+ * at once, and Sequelize rejects even the queries that were already waiting.
  *
- * The application sees `tx.finished` at once. A query that the commit or rollback waits for sees `finished` only when Sequelize itself sets
- * it, as after a deadlock. Sequelize then doesn't repeat that query by its option `retry`, which would store the write without a
- * transaction.
+ * During the delay, the application sees `tx.finished` as set, but the queued queries don't. They see it only if Sequelize itself sets it,
+ * as after a deadlock. That keeps the option `retry` from sending such a query again without a transaction.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
@@ -48,13 +47,13 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     return now(commit)();
   };
   /**
-   * Only the first `commit()` or `rollback()` is delayed. A second one goes to Sequelize, which rejects it because of `finished`. It runs
-   * outside the library's async context, because `finished` is hidden from the code of a query that has the connection.
+   * Delays only the first `commit()` or `rollback()`. A second call goes to Sequelize's own method, which throws because `tx.finished` is
+   * set. That call leaves the library's async context, in which `finished` may be hidden so that queued queries can still run.
    */
   const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
     (delayed ?? tx.finished) ? runAt(undefined, native) : first();
-  // If `commit()` or `rollback()` is called on a copy of the transaction object, this sets `finished` on the copy, too. Otherwise Sequelize
-  // would send the copy's later queries on a released connection.
+  // The application may call `commit()` or `rollback()` on a copy of the transaction object. This then sets `finished` on the copy too.
+  // Otherwise Sequelize would accept later queries with the copy, and send them on a connection that is back in the pool.
   const shown = (end: () => Promise<unknown>) =>
     function (this: Transaction | undefined): Promise<unknown> {
       const isCopy = this !== tx && this?.sequelize === tx.sequelize;

@@ -21,7 +21,8 @@ export interface SequelizeMigration {
 }
 
 /**
- * Creates the table `distributed_lock`, unless it exists. `down` keeps it, because an old holder could write again without its tokens.
+ * Creates the table `distributed_lock`, unless it exists. `down` doesn't drop the table: its fencing tokens are what keeps a call that has
+ * lost its lock from writing.
  *
  * @publicApi
  */

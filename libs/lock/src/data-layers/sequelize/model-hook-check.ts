@@ -1,7 +1,9 @@
 /**
- * Makes a call with `transaction: true` throw if a model has hooks that run after a write, unless the user accepts them. Such hooks expect
- * `options.transaction` in every transaction, but get none in that call. The library can't pass them the call's transaction: a hook that
- * begins a transaction only when it finds none would then roll back the call's transaction.
+ * Makes a call with `transaction: true` throw if a Sequelize model has a hook that runs after a write, such as `afterCreate`. The option
+ * `hooks: 'accept'` switches this check off.
+ *
+ * Such a hook may rely on `options.transaction`, which is missing although the write is in the call's transaction. The library can't fill
+ * it in: a hook that manages "the given transaction, or else a new one" could then roll back the whole call.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Sequelize } from './sequelize-context.js';

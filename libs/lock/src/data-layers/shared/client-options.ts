@@ -17,9 +17,12 @@ export interface InjectedClientOptions<Tx = unknown> extends DataLayerOptions {
   /** The field or getter in which the provider has its client: `'db'` for `this.drizzle.db`. By default, the provider is the client. */
   readonly field?: string;
   /**
-   * Runs in each transaction that the library begins on this client: after the fence, before the method, and in the caller's async
-   * context. Set the tenant or role here. Nested locked calls need that role to have SELECT, INSERT and UPDATE on `distributed_lock`.
-   * If it throws, the method doesn't run, and the caller gets that error. If it only sets a tenant, it also runs for each nested call.
+   * Runs in each transaction that the library begins on this client. Set the tenant or the database role here. It runs after the fencing
+   * token is written and before the method, in the caller's async context.
+   *
+   * - If it throws, the method doesn't run, and the caller gets that error.
+   * - If it sets a role, nested locked calls need that role to have SELECT, INSERT and UPDATE on `distributed_lock`.
+   * - If it only sets a tenant, it also runs for each nested call.
    */
   onBegin?(this: void, tx: Tx): unknown;
   /** More clients, by name. With `{ reports: ReportsService }`, a method can have `transaction: 'reports'`. */
@@ -27,7 +30,7 @@ export interface InjectedClientOptions<Tx = unknown> extends DataLayerOptions {
 }
 
 /**
- * Where the application has a client.
+ * Tells the library where to find a Prisma or Drizzle client: the injection token of its provider, and optionally the provider's field.
  *
  * @publicApi
  */

@@ -85,8 +85,8 @@ export class ClientTransactions implements OrmContext {
   }
 
   /**
-   * Returns the tracked transaction whose `tx` is among the arguments of a locked method. Returns undefined if the async context already
-   * shows a transaction around the running code, because the argument may be the `tx` of that very transaction.
+   * Finds the transaction that a locked method was given as a `tx` argument. Returns undefined if the async context already shows an
+   * enclosing transaction. The argument may belong to that same transaction, which must not be reported twice.
    */
   current(args: readonly unknown[]): ObservedTransaction | undefined {
     for (const arg of args) {

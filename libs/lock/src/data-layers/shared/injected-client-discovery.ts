@@ -139,7 +139,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     const root = this.kind.rootOf(client);
     if (root === undefined) return this.refuseUnlessMock(place, provider);
     const known = this.found.get(name);
-    // The field may be a getter that returns the `tx` of the running code. Such a `tx` is no new client, so the known layer stays.
+    // Reuses the data layer if the provider still has the same client. That is also so if the provider's field now returns a `tx`, as a
+    // getter may inside a transaction.
     if (known !== undefined && (known.root === root || handleRegistry.get(root) !== undefined))
       return known.layer;
     const layer = this.wrap(root, client, place);
@@ -206,8 +207,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
         ? "If the provider has its client in a field, name that field: { field: 'client' }. Make the client in onModuleInit at the " +
           'latest. In a test with a mocked client, use replaceLocks() or LockTestingModule.'
         : `Name the field that has the client: { field: '${field}' }.`;
-    // An `onModuleInit` hook may still create the client. So the error is marked like that of a missing table, which makes the check at
-    // startup run again after all those hooks.
+    // The provider has no client yet, but an `onModuleInit` hook may still create one. `asTableError` marks the error so that the startup
+    // check is repeated after those hooks, as it is for a missing lock table.
     throw asTableError(
       new LockConfigurationError(
         `${kind.user} needs a client of ${kind.name}, but ${labelOf(place)} is none. ${kind.hint ?? ''}${remedy}`,
@@ -254,7 +255,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
           return method in Object(value) ? kind.rootOf(value) : undefined;
         });
         if (root === undefined || found.some((each) => each.root === root)) continue;
-        // A client of an unsupported database is tolerated, because the user couldn't list it in `dataSources`.
+        // The error below tells the user to list the other client in `dataSources`. That is impossible for a client of an unsupported
+        // database, so such a client is not reported.
         if (kind.refusalOf(root) !== undefined) continue;
         names.add(labelOf({ token, field }));
       }

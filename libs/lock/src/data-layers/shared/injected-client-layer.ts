@@ -25,8 +25,8 @@ import { levelAround, type Transaction } from '../../transactions/state/transact
 export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> {
   protected readonly source: LayerSource;
   /**
-   * A hook that sees each result of `outsideLocks()`, and starts a lazy query outside the transaction. This field keeps the hook alive,
-   * because `addContext` holds it only weakly.
+   * A hook for `outsideLocks()`. If the callback returns a query that is sent only when awaited, the hook starts it outside the
+   * transaction. `addContext` holds hooks weakly, so this field protects the hook from garbage collection.
    */
   readonly context: AmbientContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
 
@@ -62,8 +62,8 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 
   /**
-   * Starts a lazy query that `outsideLocks()` returns inside a transaction. Otherwise the query would be sent only where it is awaited, and
-   * would run in that transaction after all.
+   * Starts the query that an `outsideLocks()` callback returns, if that query is lazy: sent only when it is awaited. The `await` comes
+   * after `outsideLocks()` has returned, so the query would otherwise run in the very transaction that it was meant to leave.
    */
   private startIfLazy<T>(result: T, from: Frame | undefined): T {
     if (levelAround(this.source, from) === undefined) return result;
@@ -72,8 +72,9 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 
   /**
-   * Returns the client's object for the transaction in which a query on the injected client must run, or undefined if the query is left
-   * alone. It is always the object of the whole transaction: the query gate later finds the savepoint of the running code.
+   * Returns the `tx` in which a query on the injected client must run now, such as that of the enclosing locked call. Undefined if the
+   * query is left alone. Even inside a savepoint, this is the `tx` of the outermost transaction, because the savepoint is looked up when
+   * the query is sent.
    */
   protected joined(): Tx | undefined {
     const transaction = levelAround(this.source)?.transaction;
@@ -107,11 +108,14 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   ): (tx: Tx) => Promise<T> {
     const link = linkOf(outer);
     const { defaultIsolation, traits } = this;
-    // On MySQL and MariaDB, a locked call overrides the client's default isolation level, so the default says nothing about `outer` there.
-    // Only a default of SERIALIZABLE counts as a request, because REPEATABLE READ is the default of those servers anyway.
+    // `actual` is the isolation level of the enclosing transaction. On MySQL and MariaDB, the client's default doesn't tell it, because a
+    // locked call overrides that default.
+    // `wanted` is the level that the new transaction requests. The client's default counts as a request only if it is SERIALIZABLE, because
+    // REPEATABLE READ is just the usual level of MySQL and MariaDB.
     const actual = link.isolation ?? (traits.isMysql === true ? undefined : defaultIsolation);
     const wanted = isolation ?? (/serializable/i.test(defaultIsolation ?? '') ? defaultIsolation : undefined);
-    // The error can name Prisma's option, because only Prisma has a default isolation level per client.
+    // If the requested isolation level came from the client's default, the error names the option that sets it. That is always Prisma's
+    // option, because Drizzle has no such default.
     const option = isolation === undefined ? "Prisma's transactionOptions" : undefined;
     if (link.transaction.isOpen) refuseStricterIsolation(wanted, actual, option);
     return (tx) => {
@@ -123,8 +127,8 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
 }
 
 /**
- * Starts a lazy query in the next microtask. The result inherits from the query builder, so a `.where()` that follows at once still takes
- * effect.
+ * Starts a query that would otherwise wait to be awaited, and returns a stand-in for it. The start is in the next microtask, and the
+ * stand-in inherits the builder's methods. So a `.where()` that is chained on at once still takes effect.
  */
 function started<Query extends PromiseLike<unknown>>(query: Query): Query {
   const response = Promise.resolve(query);

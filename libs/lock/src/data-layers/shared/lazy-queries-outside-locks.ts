@@ -12,8 +12,9 @@ export function sendLazyQueriesOutside(): void {
 }
 
 /**
- * A hook for `outsideLocks()` that makes a returned lazy query run outside the locks. The caller awaits such a query inside the locked call
- * again. Without this hook, the query would be checked like a query of that call, and would go to the primary instead of its replica.
+ * A hook for `await outsideLocks(() => prisma.user.findMany())`. Such a query is sent only when it is awaited, which happens back inside
+ * the locked call. This hook makes it run outside the locks anyway. Otherwise it would be checked like a query of that call, and would go
+ * to the primary instead of a replica.
  */
 const LAZY_QUERIES: AmbientContext = {
   leave(work, from) {

@@ -20,10 +20,13 @@ export interface DataLayerUnderTest {
    */
   readonly query: (sql: string, nest: StrategyContext) => PromiseLike<unknown>;
   /**
-   * Whether the layer has the method `route`. The suite then also checks queries that a locked method doesn't await, and queries that are
-   * sent after its transaction has ended.
+   * Set this if your data layer implements the optional method `route`, which lets the library intercept queries. The suite then also tests
+   * queries that a locked method doesn't await, and queries that are sent after its transaction has ended.
    */
   readonly isRouted?: boolean;
-  /** For a layer with `watch`: runs work in a transaction of the application, the way your services do. */
+  /**
+   * Runs work in a transaction that the application itself begins, the way your services do. Give it if your data layer implements the
+   * optional method `watch`, which reports such transactions to the library.
+   */
   readonly transaction?: (work: () => Promise<unknown>, nest: StrategyContext) => PromiseLike<unknown>;
 }

@@ -177,8 +177,8 @@ export const ROUTED_LAYER_CASES: LayerCases = {
   async 'runs work after the commit outside the transaction'(bench) {
     const later = gate();
     const [late] = await bench.locked(() => [later.passed.then(() => bench.write(1))]);
-    // The late write is sent during a second call, which rolls back. Most pools give that call the first call's connection, so the write
-    // would be lost if it still used that connection.
+    // `late` is a write of the first call that is sent after that call's commit, while a second call runs and then rolls back. Most pools
+    // give both calls the same connection. So if the write wrongly used its old connection, that rollback would undo it.
     const next = (): Promise<never> => (later.open(), late.then(() => Promise.reject(FAILURE)));
     await errorOf(bench.locked(next));
     promiseEqual(

@@ -65,8 +65,9 @@ export const leaseCases: readonly ContractCase[] = [
       const { at: released } = await next.release();
       const last = await arena.soon('the waiter gets the lock', late.granted);
       if (arena.traits.order === 'process' && last.at < released) {
-        // With a strategy such as `typeormLock()`, the paused waiter got the lock, and lost it when the database closed its idle
-        // connection. After resuming, the waiter reads the grant first and the closed connection next, so its signal must abort.
+        // With a strategy such as `typeormLock()`, the database may have granted the lock to the waiter while its process was paused, and
+        // then closed its idle connection. After resuming, the waiter first sees the grant. It must then notice the loss, and abort its
+        // signal.
         const isLost = async (): Promise<boolean> => (await last.state()).aborted;
         await eventually('the signal of the waiter aborts', arena.patience, isLost);
       } else {

@@ -7,7 +7,10 @@ import { type ContractCase, everyStrategy } from './contract-case.js';
 /** A duration in milliseconds that is long enough not to end during a test. */
 const LONG = 60_000;
 
-/** The cases that test `forceRelease(key, { token })`. A strategy without `forceReleaseByToken` passes, because the library then throws. */
+/**
+ * The test cases for `forceRelease(key, { token })`, which frees a lock only if its holder has that fencing token. For a strategy without
+ * `forceReleaseByToken`, they only check that the call throws.
+ */
 export const tokensCases: readonly ContractCase[] = [
   {
     title: 'frees only the holder with the token, or refuses tokens',
@@ -33,8 +36,9 @@ async function refuses(calls: Calls): Promise<void> {
 }
 
 /**
- * Checks that a forced release by token frees only the holder with that token, as the lock passes from waiter to waiter. All waiters are in
- * one process, because a strategy may pass the lock on within a process without telling its store.
+ * Checks that `forceRelease(key, { token })` frees only the holder with that fencing token, while the lock passes from waiter to waiter.
+ * All waiters are in one process, which is the hard case: a strategy may then pass the lock on without telling its store about the new
+ * token.
  */
 async function servesNeighbours(calls: Calls): Promise<void> {
   calls.request({ holdAtLeast: LONG });
@@ -114,8 +118,8 @@ class Calls {
   }
 
   /**
-   * Asserts that the holder still has its lock. This doesn't try `extend()`, because `redisLock()` would then stop passing the lock on
-   * within the process, which is the behaviour under test.
+   * Asserts that the holder still has its lock. It avoids `extend()` as a check. After an extension, `redisLock()` no longer passes the
+   * lock directly to a waiter in the same process, and these tests are about that direct handover.
    */
   async isUnharmed(holder: Lease): Promise<void> {
     const probe = await this.other.tryAcquire(this.key);

@@ -97,7 +97,8 @@ export const waitingCases: readonly ContractCase[] = [
       if (first === undefined || gone === undefined || last === undefined)
         throw new Error('Three must wait.');
       await leave(leaving, gone);
-      // The store hears of the death a little later. These calls keep it busy until then, and must not get the lock.
+      // The store notices only a little later that the waiter's process was killed. Meanwhile, the test keeps trying the lock, and none of
+      // these tries may get it.
       for (let probe = 0; probe < PROBES; probe += 1) {
         promiseEqual('no call overtakes the waiters', await other.probe(key), 'LOCK_BUSY');
       }
@@ -106,8 +107,8 @@ export const waitingCases: readonly ContractCase[] = [
 
       const { at: released } = await lock.release();
       const records = await serveAll(arena, [first, last]);
-      // The strategy must skip the killed waiter at once. If it gave that waiter the lock, the test would time out, because the lease is
-      // longer than the test's timeout.
+      // The strategy must skip the killed waiter. If it gave that waiter the lock, the other waiters would have to wait for the lease to
+      // expire, which takes longer than the test's timeout.
       promiseEqual('both remaining waiters get the lock', records.length, 2);
       const inTurn = records.every(({ grantedAt }) => grantedAt >= released);
       promise('no waiter gets the lock before its release', inTurn, records);

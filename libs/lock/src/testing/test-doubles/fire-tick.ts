@@ -22,11 +22,12 @@ export interface FireTickOptions {
 }
 
 /**
- * Fires one new tick of a scheduled method on several applications, without waiting for the clock. They get it one after the other,
- * as servers whose clocks differ. So a job runs once only if it claims its ticks, or `holdAtLeast` protects it.
+ * Simulates one scheduled time (a tick) of a scheduled method on several applications, without waiting for the clock. The applications get
+ * the tick one after the other, like servers whose clocks differ. So the job runs just once only if it claims each tick in the store, or if
+ * `holdAtLeast` keeps the later applications out.
  *
- * The applications must share their locks: one {@link TestLocks}, or a real store. The tick is none of the real schedule, and its
- * claim is tried once. The job's record shows the run, with the present as its tick.
+ * The applications must share their locks: one {@link TestLocks}, or a real store. The tick is made up, and is not part of the real
+ * schedule. Its claim is not retried. The job's record shows the run, with the current time as its tick.
  *
  * @example
  * ```ts

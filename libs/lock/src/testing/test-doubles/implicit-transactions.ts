@@ -1,7 +1,9 @@
 /**
- * Keeps the transactions of `typeormLock()` in tests. In production, its lock is a transaction, but the in-memory locks that `replaceLocks`
- * puts in its place have none. So a call that would use `typeormLock()` runs as if it had the option `transaction`. The option's value is
- * the name of a **route**: the list of transactions that the call runs in, the outermost first.
+ * Gives locked calls in tests the transactions that they would have in production. `typeormLock()` locks inside a database transaction, so
+ * each of its calls has one. The in-memory locks from `replaceLocks()` begin none.
+ *
+ * So a call that would use `typeormLock()` runs as if it had the option `transaction`. That option's value names a **route**: the list of
+ * transactions that the call runs in, the outermost first.
  */
 import { metadataOf } from '../../contracts/internal/factory-metadata.js';
 import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
@@ -52,22 +54,26 @@ export class ImplicitTransactions extends LockTransactions {
     super();
     this.configured = app.configured ?? new MissingTransactions();
     for (const [strategy, factory] of Object.entries(app.factories)) {
-      // If the application wraps a strategy's factory in a function of its own, this metadata is missing. The keys of that strategy's
-      // `resources` are then treated like those of the default strategy, and may run without their transaction in tests.
+      // Reads from the factory which keys the production strategy locks (`resources`), and which transactions it begins. This metadata is
+      // missing if the application wraps the factory in its own function. Those keys then count as the default strategy's, and may run
+      // without their transaction in tests.
       const { resources = [], transactions } = metadataOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);
       if (transactions !== undefined) this.byStrategy.set(strategy, transactions({ strategy, get: app.get }));
     }
   }
 
-  /** Whether the application uses `typeormLock()` in production. Otherwise no call has an implicit transaction. */
+  /**
+   * Whether the application uses `typeormLock()` in production, which runs each call in a transaction. Only then must tests imitate such
+   * transactions.
+   */
   get isNeeded(): boolean {
     return this.byStrategy.size > 0;
   }
 
   /**
-   * Works out which transactions the call would have in production, and returns the name under which {@link run} finds that list. Undefined
-   * if `typeormLock()` would begin no transaction for the call.
+   * Works out which transactions a call would run in with the production strategies, and saves that list. Returns a name by which {@link
+   * run} finds the list. Undefined if `typeormLock()` would begin no transaction for the call.
    */
   routeOf({ keys }: CallSpec, options: ResolvedLockOptions): string | undefined {
     // A lock with several holders gets no implicit transaction, because `typeormLock()` doesn't support such locks.
@@ -103,8 +109,8 @@ export class ImplicitTransactions extends LockTransactions {
   }
 
   /**
-   * The name of the strategy that would lock this key in production. The production strategies' option `resources` is looked up here,
-   * because the `TestLocks` that replace them don't have it.
+   * Returns the name of the strategy that would lock this key in production. A strategy can claim keys by their first segment, with its
+   * option `resources`. The in-memory test strategies lack that option, so those claims are looked up here.
    */
   private strategyOf(key: string, { strategy }: ResolvedLockOptions): string {
     const name = this.app.strategies.nameFor(key, strategy);

@@ -15,8 +15,8 @@ const users = new AsyncLocalStorage<ReadonlyMap<TestRunner, User | undefined> | 
 
 export class QueryRunnerInterceptor {
   /**
-   * Makes the code inside `outsideLocks()` belong to no locked call. This field must keep the reference, because the registry of contexts
-   * holds it only weakly.
+   * A hook for `outsideLocks()`, so that queries inside it are not attributed to the enclosing locked call. `addContext` holds hooks
+   * weakly, so this field protects the hook from garbage collection.
    */
   readonly context = addContext({ leave: (work) => users.run(undefined, work) });
   private calls = 0;
@@ -51,8 +51,8 @@ export class QueryRunnerInterceptor {
       wrap(runner, 'query', (send, sql) => this.use(send, typeof sql === 'string' ? sql : undefined)),
       wrap(runner, 'stream', (send) => this.use(send)),
       wrap(runner, 'connect', (send) => this.use(send)),
-      // The start of a nested TypeORM transaction is intercepted at its event, because its first statement would be too late. By then, the
-      // transaction has already numbered its savepoint, and keeps the queries of other calls waiting.
+      // Also intercepts the start of a nested TypeORM transaction, at its event. Waiting for its first statement would be too late: by
+      // then, TypeORM has numbered the savepoint, and the transaction already makes the queries of other calls wait.
       wrap(runner.broadcaster, 'broadcast', (send, event) =>
         event === 'BeforeTransactionStart' ? this.use(send) : send(),
       ),

@@ -47,14 +47,14 @@ export class SingleConnection {
   private readonly root: Level = { turns: new FifoMutex(), isOver: false, begun: 0 };
   private readonly current = new AsyncLocalStorage<Level>();
   /**
-   * Makes a call inside `outsideLocks()` wait for a transaction of its own, instead of joining its caller's. This field must keep the
-   * reference, because the registry of contexts holds it only weakly.
+   * A hook for `outsideLocks()`. A locked call inside it waits for a transaction of its own, instead of joining its caller's. `addContext`
+   * holds hooks weakly, so this field protects the hook from garbage collection.
    */
   readonly context = addContext({ leave: (work) => this.current.run(this.root, work) });
 
   /**
-   * @param name - for messages
-   * @param begin - makes a savepoint if a transaction is open
+   * @param name - what error messages call this connection
+   * @param begin - begins a transaction, or a savepoint if a transaction is already open
    */
   constructor(
     private readonly name: string,
@@ -116,8 +116,8 @@ export class SingleConnection {
 }
 
 /**
- * Marks a transaction or savepoint as ended, after waiting for the calls that are nested in it. TypeORM always ends the newest savepoint,
- * so an earlier commit would end that of a nested call.
+ * Waits for the locked calls that are nested in a transaction or savepoint, and then marks it as ended. The wait is needed because
+ * TypeORM's commit always ends the newest savepoint, which could otherwise be a nested call's.
  */
 async function closeLevel(level: Level): Promise<void> {
   await level.turns.enter({ waitTime: Infinity });

@@ -94,8 +94,8 @@ class SqliteTransactions extends LockTransactions {
 }
 
 /**
- * Lets the transactions of `typeormLock()` work on SQLite, which has only one connection. A call that can't get the connection soon runs
- * without a transaction of its own, because calls with different keys must not block each other for ever.
+ * Lets the transactions that `typeormLock()` begins work on SQLite in tests. SQLite has only one connection. If another call's transaction
+ * occupies it for too long, a call goes on without a transaction of its own. Otherwise calls with different keys could deadlock.
  */
 export function lenientOnSqlite(transactions: LockTransactions): LockTransactions {
   return new SqliteTransactions(transactions, true);

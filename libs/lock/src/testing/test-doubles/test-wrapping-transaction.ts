@@ -149,8 +149,8 @@ class Call implements CallInTest {
     this.keepsTurn ||= sql === undefined || !isRead(sql) || LASTING_EFFECT.test(sql);
     for (const [, table] of sql?.matchAll(DROPPED_AT_COMMIT) ?? []) this.temporaryTables.add(table);
     const { begun } = (this.turn ??= this.outside(() => this.takeTurn()));
-    // While this statement is sent, TypeORM calls the runner's `connect()`, which has no SQL and passes straight through. A query that a
-    // TypeORM subscriber sends meanwhile is handled like any other query of the call.
+    // While TypeORM sends this statement, it uses the query runner again, and those uses come to this `use`. Its internal `connect()` has
+    // no SQL, and passes straight through. A query from a TypeORM subscriber is handled like any other query of the locked call.
     const use: CallInTest['use'] = (inner, text) => (text === undefined ? inner() : this.use(inner, text));
     this.usesOfTurn += 1;
     try {
@@ -195,13 +195,15 @@ class Call implements CallInTest {
     const { connection } = this.test;
     const [begun, decision] = [new Latch<void>(), new Latch<boolean>()];
     const hold = async (): Promise<void> => {
-      // The call stops taking a savepoint per read in two cases. One is that it has timed out waiting for the connection, because each
-      // further read would wait again. The other is that it has used too many savepoints.
+      // Until its first write, a locked call gets a short savepoint for each read. `keepsTurn` makes it keep this one to its end instead.
+      // That is done if the call has used too many savepoints. It is also done if its wait for the connection has timed out, because each
+      // further read would wait again.
       this.keepsTurn ||= !connection.isActive || (this.turns += 1) >= MAX_TURNS;
       begun.set();
       if (!(await decision.promise)) throw new Error('The call has failed.');
     };
-    // The wait for the connection gets a signal that never aborts, because a call that has lost its lock may still read.
+    // Waits for the test's connection, and opens the savepoint. The call's own `AbortSignal` is replaced with one that never aborts,
+    // because a call that has lost its lock must still be able to read.
     const ended = connection.run({ ...this.request, signal: new AbortController().signal }, hold, true);
     return {
       begun: Promise.race([begun.promise, ended]),
@@ -228,11 +230,12 @@ async function begin(runner: TestRunner, isPostgres: boolean): Promise<OpenLevel
   const savepoint = `SAVEPOINT locked_call_${(savepoints += 1)}`;
   await send(savepoint);
   return {
-    // The savepoint is normally not released, because RELEASE would also end later savepoints of code that runs beside the call. The
-    // exception is a call that has run `SET TRANSACTION READ ONLY` on PostgreSQL, which only a RELEASE ends.
+    // Imitates a commit. It normally sends no RELEASE, which would also end the savepoints that parallel code has created since. The
+    // exception is a call that has run `SET TRANSACTION READ ONLY` on PostgreSQL, because only a RELEASE ends that mode.
     async commit(): Promise<void> {
       if (!isPostgres) return;
-      // If an earlier statement of the call has failed, this query fails too, so the call fails as it would at a real commit.
+      // Asks whether the call has made the transaction read-only. This query also fails if an earlier statement of the call has failed, so
+      // the call then fails as it would at a real commit.
       const readOnly = (await send(
         "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'",
       )) as readonly unknown[];

@@ -49,11 +49,14 @@ export class CallEntities {
   refusal: Error | undefined;
   /** Callbacks that run when the call has ended, before the calls and flushes that wait for its entities go on. */
   readonly afterEnd: (() => void)[] = [];
-  /** The entities from before the lock that the call must not change, because they were not read again, or the call was rolled back. */
+  /**
+   * The entities that this locked call must not change. Either they were loaded before the lock and not read again, so they may be
+   * outdated, or the call has been rolled back.
+   */
   private forbidden: WeakSet<object> | undefined;
   /**
-   * The properties of shared entities that parallel transactions have changed. The call's flushes leave these changes out, because those
-   * transactions may have locked the rows.
+   * The entity properties that a parallel transaction has changed while this call uses the same entity objects. This call's flushes don't
+   * write those changes, because the other transaction may have locked the rows.
    */
   private readonly ofOthers: SavedProperty[] = [];
   private leftOut: readonly SavedProperty[] = [];
@@ -72,8 +75,8 @@ export class CallEntities {
   private handOver: HandOver | undefined;
 
   /**
-   * @param whyAlone - set if the call gets an empty identity map instead of its caller's entities. It is the reason and the advice for the
-   *   error that a change to one of those entities causes.
+   * @param whyAlone - undefined if the locked call shares its caller's entities. Otherwise the call starts with an empty identity map, and
+   *   this text says why, and what to do. It goes into the error that is thrown if the call changes an entity of its caller.
    */
   constructor(
     readonly caller: EntityManager,
@@ -114,8 +117,8 @@ export class CallEntities {
     if (!isShared) this.checkedRows = new CheckedRows(entities);
     this.forbid(isShared ? strangers : [...entities.filter((entity) => !isNew(entity)), ...strangers]);
     for (const entity of this.saved.keys()) {
-      // An entity loads its relations, and removes its orphans, through its entity manager. So each shared entity gets a fork with
-      // `useContext`, which forwards to the entity manager of whichever code uses the entity.
+      // An entity loads relations and removes orphans through its own entity manager. But the caller and the locked call share this entity,
+      // and have different entity managers. So the entity gets a fork with `useContext`, which forwards to that of the running code.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
   }
@@ -157,8 +160,10 @@ export class CallEntities {
   }
 
   /**
-   * Whether a parallel query outside the call has overwritten a property with an outdated value. It has if it has undone the call's own
-   * change, or has brought back the value from before the call's refresh.
+   * Whether a parallel query has overwritten a property of this locked call's entity with an outdated value. There are two such cases:
+   *
+   * - The query has undone a change that the call has made.
+   * - The call has refreshed the property after taking the lock, and the query has brought the older value back.
    *
    * @param before - the property as it was before that query
    */
@@ -188,8 +193,8 @@ export class CallEntities {
   keepBeside(before: SavedProperty, by: 'query' | 'transaction' | 'task'): void {
     const { entity, property } = before;
     const keys = [...keysOf(property)];
-    // If a parallel query and the call's refresh have read different values, nothing tells which is newer. So the method must not change
-    // this property.
+    // The locked call has refreshed this property, and a parallel query has now read another value for it. Nothing tells which value is
+    // newer, so the locked method is forbidden to change the property.
     if (
       by === 'query' &&
       this.hasRead(before) &&
@@ -247,8 +252,9 @@ export class CallEntities {
     if (!this.isRunningHere) return;
     this.isFlushing = false;
     this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.accept()));
-    // Records the flushed changes, except those of a nested call's own entity manager, which count only once that call has succeeded. A
-    // nested call also flushes `this.em` before it begins, and those changes count now.
+    // Records the flushed changes, to pass them on to the caller's entity manager after the commit. A flush of a nested call's entity
+    // manager is skipped, because its changes count only if the nested call succeeds. A flush of `this.em` always counts, even if a nested
+    // call triggers it before beginning.
     if (em === this.em || this.around.current() === this)
       for (const changeSet of uow.getChangeSets()) this.handOver?.recordChange(changeSet);
   }
@@ -258,7 +264,8 @@ export class CallEntities {
   }
 
   /**
-   * Gives the caller's collections back, and checks that no change gets lost. It runs after the last flush, inside the transaction.
+   * Prepares the commit, after the last flush. It puts back the caller's collections that were swapped out while the locked method ran, and
+   * refreshes them. Then it checks that the commit loses no change to an entity.
    *
    * @throws {LockConfigurationError} the commit would lose a change.
    */
@@ -278,8 +285,9 @@ export class CallEntities {
     const { caller, refresh, handOver, parent } = this;
     refresh?.end();
     for (const [entity, { state }] of this.saved) setManager(entity, state.manager ?? caller);
-    // The caller's pending orphans are unscheduled, because the call has deleted them or given them a new owner. The remove stack is
-    // cleaned too, because `computeChangeSets()` puts orphans there.
+    // The locked call has already handled the orphans that the caller had scheduled for removal: it has deleted them, or given them a new
+    // owner. So the caller must not delete them at its next flush. They may be in the remove stack too, where `computeChangeSets()` puts
+    // them.
     const unit = caller.getUnitOfWork(false);
     for (const stack of [unit.getOrphanRemoveStack(), unit.getRemoveStack()])
       for (const entity of this.orphans) stack.delete(entity);
@@ -295,8 +303,8 @@ export class CallEntities {
     this.ownCollections?.putBack();
     for (const entity of this.insertedRefs.flatMap((ref) => ref.deref() ?? [])) {
       this.inserted.get(entity)?.restore();
-      // The entity moves to the caller's entity manager. The caller may persist it after all, and its orphans must then go to an entity
-      // manager that still flushes.
+      // The insert of this entity was rolled back, but the caller may persist the entity again. So it moves to the caller's entity manager.
+      // Otherwise its orphans would be scheduled for removal in the call's entity manager, which never flushes again.
       if (managerOf(entity) && !this.caller.global) setManager(entity, this.caller);
     }
     for (const [entity, saved] of this.saved) {

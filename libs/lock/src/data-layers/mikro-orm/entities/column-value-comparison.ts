@@ -145,8 +145,8 @@ function isSameByType(
   theirs: unknown,
   platform: Platform,
 ): boolean {
-  // `DecimalType` compares as floats, which can hide a difference. So it is used only if our value has more decimals, which the database
-  // may have rounded.
+  // `DecimalType` compares decimals as floats, which can hide a difference. So its comparison is used only if the entity's value (`ours`)
+  // has more decimal places than the row's (`theirs`), as when the database has rounded it.
   const scaleOf = (value: unknown): number => hashOf(value).split('.')[1]?.length ?? 0;
   if (type instanceof DecimalType && scaleOf(ours) <= scaleOf(theirs)) return false;
   if (type.compareValues !== undefined) return type.compareValues(ours, theirs);

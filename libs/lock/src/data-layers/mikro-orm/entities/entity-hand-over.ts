@@ -38,7 +38,10 @@ export class HandOver {
   private readonly deleted = new Map<object, unknown>();
   /** The properties that the call has updated, per entity. */
   private readonly updated = new WeakMap<object, Set<string>>();
-  /** The updated entities for whose rows the caller has an object. They are kept here, because the method may clear its identity map. */
+  /**
+   * The entities that the locked call has updated, and whose rows the caller has loaded too. They are remembered here for the merge after
+   * the commit, because the method may clear its identity map.
+   */
   private readonly known = new Set<object>();
   private rows: ReadonlyMap<unknown, object> | undefined;
 
@@ -70,7 +73,10 @@ export class HandOver {
     }
   }
 
-  /** The call's stored entities that are not in the caller's identity map. */
+  /**
+   * The entities to pass on to the caller: those that the locked call has loaded or inserted, and that are not in the caller's identity
+   * map.
+   */
   private get entities(): readonly object[] {
     const ofCaller = new Set(entitiesOf(this.caller));
     return [
@@ -115,12 +121,13 @@ export class HandOver {
     const unit = caller.getUnitOfWork(false);
     const [ours, theirs] = [byRowKey(entities), byRowKey(this.deleted.size === 0 ? [] : entitiesOf(caller))];
     for (const entity of gone) if (ours.has(rowKeyOf(entity))) unit.getIdentityMap().delete(entity);
-    // A deleted entity that is managed again is skipped: it was inserted again, or its deletion was rolled back.
+    // Lists the entities that the locked call has deleted. An entity that MikroORM manages again doesn't count, because it was inserted
+    // again, or its deletion was rolled back.
     const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
     for (const stack of [unit.getPersistStack(), unit.getRemoveStack()])
       for (const [entity] of deleted) stack.delete(entity);
-    // The caller's object for a deleted row stays if the call still manages it. It is then a replacement with the same key, which the call
-    // has inserted.
+    // Finds the caller's entities for the deleted rows, to drop them from its identity map. An entity that the locked call still manages is
+    // spared: the call has inserted it as a replacement with the same primary key.
     const stillManaged = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
     const ownDeleted = deleted
       .flatMap(([entity, row]) => theirs.get(entity) ?? theirs.get(row) ?? [])
@@ -140,8 +147,9 @@ export class HandOver {
       }
       for (const twin of twins) {
         const own = merge.ownOf(twin);
-        // Properties whose stored value has changed since `before` are not overwritten. Another call has used the entity meanwhile, and may
-        // have newer values.
+        // Copies the values of the call's entity (`twin`) into the caller's entity for the same row (`own`). This may run late, after
+        // waiting for another locked call that uses `own`. Properties whose stored value has changed during that wait are skipped, because
+        // they may be newer.
         if (isLoaded(twin))
           this.takeValues(
             merge,
@@ -169,8 +177,8 @@ export class HandOver {
     const news = merge.newsOf(own, twin).filter(({ name }) => !newer.includes(name));
     const isVersion = ({ name }: EntityProperty): boolean => versionsOf(own).includes(name);
     const isOvertaken = news.some((each) => !isVersion(each) && updated?.has(each.name) !== true);
-    // Decides whether the caller's entity keeps its old `version` value, so that the caller's flush fails its optimistic lock if another
-    // writer has changed the row.
+    // If another writer may have changed the row since the caller loaded it, the caller's entity keeps its old version number. The caller's
+    // next flush then fails its optimistic lock, instead of overwriting that writer's change.
     const keepsVersion =
       isLoaded(own) && (updated === undefined || (isOvertaken && merge.changesOf(own).length > 0));
     const taken = keepsVersion ? news.filter((each) => !isVersion(each)) : news;
@@ -208,14 +216,18 @@ function takeCollections(merge: EntityMerger, twin: object): void {
       saveLoadRecords(theirs)(mine);
     }
     if (!mine.isInitialized()) continue;
-    // If the call's collection is not fully loaded, it shows only which items to add. The caller's collection then keeps its other items.
+    // Merges the locked call's collection (`theirs`) into the caller's (`mine`). If `theirs` is only partly loaded, an item that it lacks
+    // may still exist, so items are only added, and none is removed.
     const isWhole = theirs.isInitialized() && !isPartial(theirs);
     const kept = String(mine.property.kind) === '1:m' ? mine.getItems(false) : (mine.getSnapshot() ?? []);
     merge.takeItems(mine, isWhole ? items : [...new Set([...kept, ...items])]);
   }
 }
 
-/** Makes `twin`, a second object of the same row, an alias of `own`: reads and writes of its properties go to `own` from now on. */
+/**
+ * `twin` and `own` are two entity instances for the same row. This turns `twin` into an alias, whose properties read and write those of
+ * `own`.
+ */
 function makeAlias(twin: object, own: object): void {
   const forward = (from: object, to: object, name: string, enumerable: boolean): boolean =>
     Reflect.defineProperty(from, name, {

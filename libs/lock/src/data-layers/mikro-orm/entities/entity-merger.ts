@@ -1,6 +1,6 @@
 /**
- * Copies chosen values and collection items from a second object of a row into the entity that an entity manager has for that row. The
- * entity keeps its changes that are not flushed yet.
+ * Merges two entity instances that represent the same database row. Values and collection items are copied into the instance that an entity
+ * manager manages. That instance keeps its changes that are not flushed yet.
  */
 import { isDeepStrictEqual } from 'node:util';
 import {
@@ -50,8 +50,8 @@ export class EntityMerger {
   ) {}
 
   /**
-   * The entity manager's entities, by each key that identifies their rows. The map is built on demand, because most calls never meet a
-   * second object of a row.
+   * The entity manager's entities, by the primary or unique keys of their rows. The map is built on first use, because most locked calls
+   * never load a row that needs merging.
    */
   private get rows(): Map<unknown, object> {
     return (this.known ??= new Map(
@@ -114,8 +114,8 @@ export class EntityMerger {
   }
 
   /**
-   * Returns the properties for which `twin`, a second object of the same row, has loaded another value than `own` has last read.
-   * Collections are left out.
+   * Compares two entity instances for the same row. Returns the properties whose value in the newly loaded `twin` differs from what `own`
+   * last read from the database. Collections are left out.
    */
   newsOf(own: object, twin: object): readonly EntityProperty[] {
     const [meta, loaded] = [metaOf(twin), loadedNamesOf(twin)];
@@ -135,8 +135,8 @@ export class EntityMerger {
   }
 
   /**
-   * Copies these properties into `own` from `twin`, a second object of the same row. Unflushed changes of `own` are kept. If `own` was only
-   * a reference, it becomes a loaded entity.
+   * Copies the given properties from `twin` into `own`, which are two entity instances for the same row. Unflushed changes of `own` are
+   * kept. If `own` was only a reference, it becomes a loaded entity.
    */
   takeValues(own: object, twin: object, properties: readonly EntityProperty[]): void {
     const changes = this.changesOf(own);
@@ -157,7 +157,8 @@ export class EntityMerger {
       else writeProperty(own, property, theirs);
       setStored(own, property, storedValuesOf(twin));
       for (const key of keysOf(property)) if (loadedNamesOf(twin).has(key)) loadedNamesOf(own).add(key);
-      // The other side of a one-to-one relation may still refer to `twin`, so it is pointed at `own`.
+      // In a one-to-one relation, the target may still point back at `twin`, the duplicate instance. This points it at the managed one,
+      // `own`.
       if (target !== undefined && !isLoaded(target)) this.relate(target);
     }
   }
@@ -171,7 +172,8 @@ export class EntityMerger {
   takeItems(collection: Collection<object>, stored: readonly object[], isOrdered = false): void {
     const { mappedBy, kind } = collection.property;
     const snapshot = collection.getSnapshot();
-    // A collection without a snapshot was overwritten without being loaded. It stays as it is, because its items replace all stored ones.
+    // A collection has no snapshot if the application has called `set()` on it without loading it. Such a collection is left alone, because
+    // the next flush replaces all stored items anyway.
     if (snapshot === undefined) return;
     const [items, before, after] = [collection.getItems(false), snapshot, stored].map(
       (each) => new Set(each),
@@ -204,7 +206,7 @@ function namesOf(entity: object): readonly unknown[] {
   return row === entity ? [...others, row] : [row, ...others];
 }
 
-/** Copies the changed columns of an embeddable into the object that replaces it. */
+/** When an embeddable object is replaced with a newly loaded one, this copies the unflushed changes from the old object to the new one. */
 function carryOver(
   { embeddedProps }: EntityProperty,
   from: object,

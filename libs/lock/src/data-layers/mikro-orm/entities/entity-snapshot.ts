@@ -147,8 +147,8 @@ class SavedMembers {
   private isDirty: boolean;
   private readonly isLoaded: boolean;
   /**
-   * MikroORM's array of the stored items. Each read and flush replaces the array, so its identity reveals those. Undefined if the
-   * collection was overwritten without being loaded.
+   * The collection's snapshot: MikroORM's array of the items that the database has. MikroORM replaces that array at each load and flush, so
+   * comparing by identity shows whether one has happened since. Undefined if the collection was overwritten without being loaded.
    */
   private readonly snapshot: readonly object[] | undefined;
   private readonly stored: readonly object[];
@@ -186,8 +186,8 @@ class SavedMembers {
   restore(property: EntityProperty): void {
     let { collection } = this;
     const isOverwritten = this.snapshot === undefined;
-    // A collection can't return to being unloaded, or to being overwritten without a load. For these two states, a new collection is
-    // created.
+    // The collection may have been unloaded when it was saved, or overwritten without being loaded. MikroORM can't put an existing
+    // collection back into either state, so the entity then gets a new collection.
     if (isOverwritten ? this.wasSynced : this.isLoaded !== collection.isInitialized()) {
       collection = newCollection(collection.owner, property);
       if (isOverwritten) collection.set([]);

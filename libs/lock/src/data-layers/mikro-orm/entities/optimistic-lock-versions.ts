@@ -1,14 +1,16 @@
 /**
- * Tracks the entity versions that the application has checked with `lockVersion`. A locked call reads its caller's entities again, but
- * leaves a checked version alone, so an update after another writer fails as in `em.transactional()`. The entity's own update gives it a
- * new version, which ends the protection. A rollback brings back the old version and its protection.
+ * Keeps MikroORM's optimistic locking (`lockVersion`) working across a locked call. The call refreshes its caller's entities, which would
+ * also update their versions, and so hide a conflict. So a version that the application has checked is not refreshed.
  *
- * `em.refresh()` also replaces a checked version, and on MikroORM 7 an ordinary `em.find()` may. Suppose that a request has loaded version
- * 1, and another writer stores version 2 before the call gets its lock:
- * - If the request has checked before the call, the entity stays at version 1, and its next update fails with `OptimisticLockError`.
- * - If the method checks for version 1, the check fails. If the request has changed the entity without a flush, the call fails.
+ * Suppose that a request has loaded version 1, and another writer stores version 2 before the call gets its lock:
+ * - If the request has checked the version before the call, the entity stays at version 1. Its next update fails with
+ *   `OptimisticLockError`.
+ * - If the locked method checks for version 1, the check fails. If the request has changed the entity without a flush, the call fails.
  * - Otherwise the method sees version 2, and its update succeeds. If it only reads the entity, the library restores version 1 afterwards,
  *   so the request's own flush fails, as it would without the lock.
+ *
+ * The protection ends when the entity gets a new version: by its own update, by `em.refresh()`, or on MikroORM 7 sometimes by `em.find()`.
+ * A rollback brings back the old version and its protection.
  */
 import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
 import { isInsideLock } from '../../../transactions/state/transaction.js';
@@ -33,9 +35,10 @@ export function hasCheckedVersion(entity: object): boolean {
 }
 
 /**
- * Records that the row has another version than the one that the application has checked.
+ * Remembers a row's current version if it differs from the entity's. An entity keeps a version that the application has checked with
+ * `lockVersion`, so later checks need this record to see the conflict.
  *
- * @param twin - a second object with the row as the locked call has just read it
+ * @param twin - another instance of the entity, which the locked call has just read from the database
  */
 export function recordNewerVersion(entity: object, twin: object): void {
   const [own, stored] = [hashOf(versionOf(entity)), versionOf(twin)];
@@ -43,8 +46,10 @@ export function recordNewerVersion(entity: object, twin: object): void {
 }
 
 /**
- * Runs before MikroORM checks a `lockVersion`, and returns a function to run if that check passes. Inside a lock, the check compares with
- * the row's version, even if an earlier check has kept that version out of the entity.
+ * Runs before MikroORM checks a `lockVersion`, and returns a function that records the check once it has passed.
+ *
+ * After an earlier check, the entity may have kept an old version although a locked call has found a newer one in the row. Inside a lock,
+ * `lockVersion` is then compared with that newer version.
  */
 export function recordVersionCheck(
   entity: object,
@@ -61,8 +66,8 @@ export function recordVersionCheck(
 }
 
 /**
- * The versions that the caller has checked, for a call that loads its own objects of those rows. Entities of the global entity manager
- * don't count, because another request may have checked them.
+ * Carries the caller's optimistic lock checks (`lockVersion`) into a locked call that doesn't share the caller's entities, but loads the
+ * rows again. Entities of the global entity manager are ignored, because another request may have checked them.
  */
 export class CheckedRows {
   private readonly versions = new Map<unknown, string>();
@@ -73,7 +78,11 @@ export class CheckedRows {
         this.versions.set(rowKeyOf(entity), hashOf(versionOf(entity)));
   }
 
-  /** @throws {OptimisticLockError} the call's first update of a row starts from another version than the caller has checked. */
+  /**
+   * Checks the locked call's first update of each row against the version that its caller has checked with `lockVersion`.
+   *
+   * @throws {OptimisticLockError} the call has loaded another version of the row.
+   */
   check(changeSets: readonly ChangeSet<object>[]): void {
     for (const { type, entity } of this.versions.size === 0 ? [] : changeSets) {
       const checked = type.startsWith('update') ? this.versions.get(rowKeyOf(entity)) : undefined;

@@ -1,8 +1,11 @@
 /**
- * Tracks which code reads or changes an entity. A locked call and a task beside it can change the same object, and a rollback must undo
- * only the call's part. MikroORM has no hook for that. So each property becomes an accessor of the object, as most are in MikroORM 6
- * already, and each collection and `Ref` of a scalar gets methods of its own. They report the use, and then do what they did before.
- * Classes stay as they are. Code that holds a JSON object or an embeddable changes it unseen, so a rollback undoes that change, too.
+ * Tracks which code reads or changes an entity. A locked call and parallel code can change the same entity, and the call's rollback must
+ * undo only the call's own changes.
+ *
+ * MikroORM has no hook for that. So this wraps each property in a getter and setter, and wraps the methods of each collection and scalar
+ * `Ref`. The wrappers report the access, and then behave as before. Only instances are changed, and no classes.
+ *
+ * A change inside a JSON object or an embeddable is not seen, so a rollback undoes it even if parallel code has made it.
  */
 import { types } from 'node:util';
 import { ScalarReference, type Collection, type EntityProperty } from '@mikro-orm/core';
@@ -11,9 +14,10 @@ import { slotOf } from '../private-members.js';
 import { isCollection, isNew, propertiesOf } from './entity-state.js';
 
 /**
- * Called before a property is read or written, and before its collection changes.
+ * A callback that runs before an entity's property is read or written, and before a collection in that property changes.
  *
- * @param isEdit - whether a method of the collection was called. The other side of a relation changes it without one.
+ * @param isEdit - true if a method of the collection, such as `add()`, was called. False if MikroORM updates the collection because the
+ *   other side of the relation has changed.
  */
 export type UseListener = (entity: object, property: EntityProperty, isEdit: boolean) => void;
 
@@ -100,8 +104,8 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
 }
 
 /**
- * Whether `object` is a copy that has got the entity's accessor, as by `Object.create(entity)`. A write to a copy must not change the
- * entity. A proxy of the entity is no copy.
+ * Whether the `this` of a tracking accessor is a copy of the entity, such as `Object.create(entity)`. A write to a copy must not change the
+ * entity. A proxy of the entity counts as the entity itself.
  */
 function isCopy(object: object, entity: object, name: string): boolean {
   return object !== entity && !(types.isProxy(object) && Object.hasOwn(object, name));

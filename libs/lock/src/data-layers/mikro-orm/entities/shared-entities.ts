@@ -86,8 +86,8 @@ export class SharedEntities implements CallSurroundings {
   /** Number of running calls that share entities. While it is 0, no flush has to wait. */
   private sharing = 0;
   /**
-   * The property accesses that {@link settle} has not yet checked for changes. All come from the call `usesBy`, or all from code outside
-   * every call.
+   * The recent accesses to entity properties, which {@link settle} has yet to check for changes. They all come from the same code: the
+   * locked call in `usesBy`, or code outside any locked call if `usesBy` is undefined.
    */
   private readonly uses = new Map<object, Map<EntityProperty, Use>>();
   private usesBy: CallEntities | undefined;
@@ -150,8 +150,9 @@ export class SharedEntities implements CallSurroundings {
       if (!(await waitForCall(holder, 'call', caller))) return alone(ALONE.busy);
     }
     const entities = this.quietly(() => entitiesFrom(caller));
-    // The call gets an empty identity map if an earlier call has used these entities in another transaction that is still open. The
-    // entities have uncommitted values of that transaction, and waiting for it could deadlock with its row locks.
+    // The locked call doesn't share its caller's entities if an earlier call has used them in another transaction that is still open. They
+    // may have uncommitted values, and waiting for that transaction could deadlock on its row locks. So the call starts with an empty
+    // identity map.
     const isKeptBy = ({ transaction }: CallEntities): boolean =>
       transaction?.isOpen === true && transaction !== joined?.transaction;
     if (entities.some((entity) => this.users.get(entity)?.some(isKeptBy))) return alone(ALONE.busy);
@@ -209,8 +210,8 @@ export class SharedEntities implements CallSurroundings {
       try {
         if (!isOrphan && isKept) call.keep(whenFree);
         else if (!isOrphan) call.undo();
-        // After a rollback, the tracking accessors are installed again, to catch changes by work that outlives the method. MikroORM has
-        // replaced the accessors of each entity that it has loaded.
+        // After a rollback, work that the method didn't await may still change the entities, and that must be noticed. So the accessors
+        // that track changes are installed again, because MikroORM replaces them whenever it loads an entity.
         if (!isKept) for (const entity of entities) reportUses(entity, this.recordUse);
       } finally {
         call.end(isKept ? 'kept' : 'undone');
@@ -290,14 +291,14 @@ export class SharedEntities implements CallSurroundings {
   };
 
   /**
-   * Checks the recorded property accesses for changes, and keeps or undoes each change. It runs before other code uses an entity, and at
-   * the latest in the next microtask. A call is "alone" if it got an empty identity map, and "beside" means parallel and outside.
+   * Finds out which of the recently accessed entity properties have changed, and keeps or undoes each change, depending on who made it.
+   * This runs before other code uses an entity, and at the latest in the next microtask.
    *
-   * | the change was made by                       | it is                                                        |
-   * | -------------------------------------------- | ------------------------------------------------------------ |
-   * | a call that is alone, or was rolled back     | undone, and the next flush of that call throws               |
-   * | a query beside the call that uses the entity | kept, unless it takes back a write or a read of that call    |
-   * | other code beside that call                  | kept, also after that call's rollback                        |
+   * | who made the change                                             | outcome                                                    |
+   * | --------------------------------------------------------------- | ---------------------------------------------------------- |
+   * | a locked call that doesn't share the entity, or was rolled back | undone, and that call's next flush throws                  |
+   * | a query, in parallel to a locked call that uses the entity      | kept, unless it reverts what that call has written or read |
+   * | other code, in parallel to such a call                          | kept, even if that call is rolled back                     |
    */
   private settle(): void {
     const { usesBy: call } = this;
@@ -321,11 +322,12 @@ export class SharedEntities implements CallSurroundings {
           before.restore();
           continue;
         }
-        // A property that is back at its stored value also counts as set by a query, because `em.refresh()` discards a change without
-        // putting a new value into the snapshot.
+        // Decides whether a query has set the property, rather than an assignment. Usually, a query also updates the entity's snapshot. But
+        // `em.refresh()` may just discard a change, so a property that is back at its stored value counts as set by a query, too.
         const isQuery = isRead || (holders.length > 0 && isAsStored(holders[0].caller, before));
-        // A query of a call with its own identity map must not overwrite a loaded value here, because it may have read data that the call
-        // rolls back later.
+        // A query's new value is undone if it would harm a parallel locked call that uses this entity (`holder`). That is so if the value
+        // is outdated. It is also so if the query belongs to a call that must not change the entity (`guard`), and overwrites a loaded
+        // value: the query may have read data that is rolled back later.
         const isHarmful = (holder: CallEntities): boolean =>
           guard === undefined ? holder.isSetBack(before) : !before.isEmpty;
         if (isQuery && holders.some(isHarmful)) before.restore();
@@ -340,8 +342,8 @@ export class SharedEntities implements CallSurroundings {
 }
 
 /**
- * Flushes the caller's changes before a call begins its savepoint, and records a failure. No savepoint protects this flush, so on
- * PostgreSQL its failure aborts the transaction, even if the application catches the call's error.
+ * Flushes the caller's pending changes before a locked call begins its savepoint. A failure is recorded on the enclosing transaction,
+ * because no savepoint protects this flush. On PostgreSQL, that transaction is then aborted, even if the application catches the error.
  */
 function flushBefore({ caller, node }: CallEntities, { failures }: JoinedTransaction): Promise<void> {
   return caller.flush().catch((error: unknown) => {
@@ -386,8 +388,8 @@ function refusalOf(
 }
 
 /**
- * Returns the loaded entities of this ORM among a method's arguments that the caller's entity manager doesn't have. No flush would store
- * changes to them.
+ * Returns the loaded entities among a locked method's arguments that belong to this ORM, but not to the caller's entity manager. The method
+ * must not change them, because no flush would store the changes.
  */
 function strangersAmong(
   args: readonly unknown[],

@@ -17,15 +17,15 @@ import { isWriting } from './flush-tracker.js';
 const [nextTick, pause] = [setImmediate, setTimeout];
 
 /**
- * Waits for a locked call that is using the entities that the running code needs. Resolves to true when that call has ended. Resolves to
- * false if the two may be deadlocked:
+ * Waits for another locked call to end, because the running code needs entities that this other call is using. Resolves to true when it has
+ * ended. Gives up, and resolves to false, if the two may be deadlocked:
  *
- * - The other call wants a lock key that the running code holds.
- * - The other call has spent half of its `waitTime` waiting for another key, whose holder may want one of ours. Only a waiting call gives
- *   up then, and no flush, because a call can go on with an empty identity map.
+ * - The other call waits for a lock that the running code holds.
  * - A query of the other call waits for a row that the transaction of `em` has locked.
+ * - The other call has spent half of its `waitTime` waiting for some other lock, whose holder may in turn wait for us. This applies only if
+ *   `waiter` is 'call', because a call can go on with an empty identity map, and a flush can't.
  *
- * If the other call's method awaits the waiting code, nothing shows that deadlock. So a long wait logs a warning.
+ * A deadlock goes unnoticed if the other call's method awaits the running code. So a long wait logs a warning.
  */
 export async function waitForCall(
   { node, ended }: CallEntities,
@@ -106,8 +106,8 @@ export async function waitForFlushes(
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
   while (!mayBlock && isWriting(unit)) await pause(2);
-  // This wait has a time limit, also because MikroORM's mark of an entity that is being flushed stays for ever if the entity's load has
-  // thrown.
+  // Waits for the flushes, but only for a limited time. One reason is that MikroORM marks an entity as being flushed for ever if loading
+  // that entity has thrown.
   const startedAt = performance.now();
   while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
   return !isFlushing();

@@ -59,8 +59,8 @@ export async function loadAddedTargets(em: EntityManager, gains: readonly AddedT
 }
 
 /**
- * Returns the recorded options whose `fields` and `exclude` apply to the added entities. They are those of the query that populated the
- * relation, or else those with which an earlier entity of the relation was loaded.
+ * Another writer has added entities to a relation. This returns the `fields` and `exclude` with which to load them: those of the query that
+ * populated the relation, or else those with which an existing entity of the relation (`model`) was loaded.
  */
 function sourceOf({ relation, model }: AddedTargets): Columns {
   return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;

@@ -73,15 +73,15 @@ export class ChangedRowFinder {
   }
 
   /**
-   * Whether an entity has a value for a column that can be compared with the row. For an entity that the request has inserted, a column
-   * without a value is known to be NULL.
+   * Whether the entity knows a column's value, so that the value can be compared with the current row. If this request has inserted the
+   * entity, a column without a value is known too: it is NULL.
    */
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
     if (mayBePartlyNull(column)) return !unloadedPropertiesOf(entity).includes(column.name);
-    // A formula counts only if the entity is fully loaded, because a joined query marks each formula as loaded, even if it has selected
-    // other columns.
+    // A formula column counts as loaded only if the whole entity is. MikroORM's own mark is unreliable, because a joined query marks every
+    // formula as loaded, even one that it hasn't selected.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
       return !column.formula || unloadedPropertiesOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
@@ -100,8 +100,8 @@ export class ChangedRowFinder {
         const row = rows.get(hashOf(keyOf(entity)));
         return row === undefined || !this.found.set(entity, row);
       });
-      // If a returned row has matched no entity, the unmatched entities are queried one by one. The database spells some keys differently
-      // from the entity, such as a UUID that was given in capitals.
+      // The database may spell a key differently from the entity, such as a UUID in lower case. Its row then matches no entity above. If
+      // there is such a row, each entity that still lacks a row is queried on its own.
       for (const entity of rows.size > entities.length - missing.length ? missing : [])
         for (const row of (await this.select([entity], columns)).values()) this.found.set(entity, row);
       await this.checkClass(entities);
@@ -177,7 +177,8 @@ export class ChangedRowFinder {
             (isAmbiguous(column, row[column.name]) || differs(entity, column, row[column.name])),
         );
         if (suspects.length === 0) continue;
-        // The row is turned into an entity and compared again, because the snapshot may hold values that MikroORM has converted.
+        // The raw row seems to differ from the entity, but maybe only because MikroORM converts values when it loads them. So the row is
+        // converted into a temporary entity, and compared again.
         const twin = twinOf(this.reader(), entity, row);
         const data = dataOf(this.em, twin);
         const columns = suspects.filter((column) =>
@@ -190,8 +191,8 @@ export class ChangedRowFinder {
   }
 
   /**
-   * Returns an empty entity manager for turning one row into an entity. It is cleared each time, or else one such entity would change the
-   * relations of another.
+   * Returns an empty entity manager in which one raw row can be converted into a temporary entity. It is cleared for each row, because
+   * MikroORM would otherwise link the temporary entities, and so change their relations.
    */
   private reader(): EntityManager {
     (this.converter ??= readerOf(this.em)).clear();
@@ -208,8 +209,8 @@ export class ChangedRowFinder {
     for (const batch of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
-      // A filter that lacks its arguments throws, and is skipped. The application then passes the arguments with each query, and such a
-      // query always goes to the database.
+      // `applyFilters()` throws if a filter lacks its arguments, and this batch is then skipped. That is safe: the application must pass
+      // those arguments with each query, and such a query goes to the database instead of the identity map.
       const condition = await em
         .applyFilters(nameOf(metaOf(batch[0])), {}, filters as never, 'read')
         .catch(() => undefined);

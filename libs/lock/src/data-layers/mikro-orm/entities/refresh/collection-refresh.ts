@@ -20,7 +20,7 @@ import { areComplete, groupsOf, readTargets, relationOf, type Relation } from '.
 import type { ChangedRowFinder } from './changed-row-finder.js';
 
 export class CollectionRefresh {
-  /** Per loaded collection, whether the caller has chosen its items with a condition. */
+  /** For each loaded collection, whether the caller loaded only some of its items, as with `populateWhere` or a limit. */
   readonly isChosen = new Map<Collection<object>, boolean>();
   /** The collections that may lack items added by another writer, because the query that loaded them can't be repeated. */
   readonly incomplete = new Set<Collection<object>>();
@@ -48,8 +48,8 @@ export class CollectionRefresh {
   }
 
   /**
-   * Returns, for each collection, the items that stay although the collection's original condition no longer finds them. The request itself
-   * has added or changed those items, and the database still has them in the relation.
+   * Returns, for each collection, the items to keep although a reload with the collection's original condition doesn't return them. These
+   * are items that this request itself has added or changed, and that still belong to the relation in the database.
    */
   private async unmatchedOf(
     group: readonly Relation[],
@@ -63,8 +63,9 @@ export class CollectionRefresh {
           new Set(loadRecordOf(owner, property.name)?.found),
         ];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // An item that the condition found at first, and that this request has not written, must have been changed by another writer: in a
-        // column that the entity hasn't loaded, or in another row that the condition refers to.
+        // An item may have stopped matching the collection's condition although its loaded columns are unchanged. If it matched at the
+        // first load, and this request hasn't written it, another writer is the cause. That writer has changed a column that wasn't loaded,
+        // or another row that the condition refers to.
         const isChangedUnseen = (item: object): boolean =>
           atLoad.has(item) &&
           !flushed.has(item) &&
@@ -95,7 +96,8 @@ export class CollectionRefresh {
     const found = twins.map((twin) => this.merge.ownOf(twin));
     const lacksItems = found.slice(offset, offset + limit).some((item) => !known.has(item));
     this.isChosen.set(collection, !mayGain || load.where !== undefined);
-    // A collection without a snapshot was overwritten without being loaded. It stays as it is, because its items replace all stored ones.
+    // A collection has no snapshot if the application has called `set()` on it without loading it. Such a collection needs no refresh,
+    // because the next flush replaces all stored items anyway.
     if (collection.getSnapshot() === undefined) return;
     if (lacksItems && !mayGain) this.incomplete.add(collection);
     const stored = mayGain
@@ -125,9 +127,10 @@ export class CollectionRefresh {
   }
 
   /**
-   * Saves the items of the loaded collections, and returns a function that removes the items that queries have added since. MikroORM adds
-   * each entity that it loads to the other side of its relations, even if that collection's condition excludes the entity. Items that
-   * parallel code has added stay.
+   * Protects the loaded collections from a side effect of the next queries. MikroORM adds each entity that it loads to the inverse
+   * collections, even to one whose condition excludes the entity.
+   *
+   * This saves the collections' items, and returns a function that removes such additions. Items that parallel code has added stay.
    */
   save(): (merge: EntityMerger) => void {
     const saved = [...this.isChosen.keys()].map((collection) => ({
@@ -156,8 +159,8 @@ export class CollectionRefresh {
 }
 
 /**
- * Returns a collection's items, plus those whose removal is not flushed yet. For one-to-many, only the present items are returned, because
- * MikroORM doesn't keep that snapshot up to date.
+ * Returns a collection's items, plus the items that were removed but not flushed yet. Those come from the collection's snapshot. They are
+ * left out for one-to-many, where MikroORM doesn't keep the snapshot up to date.
  */
 function knownItemsOf(collection: Collection<object>): ReadonlySet<object> {
   const removed = String(collection.property.kind) === '1:m' ? [] : (collection.getSnapshot() ?? []);

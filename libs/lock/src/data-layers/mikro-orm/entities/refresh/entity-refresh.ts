@@ -43,8 +43,8 @@ export class EntityRefresh {
   /** The changed entities that MikroORM's active filters now hide, as after a soft delete. */
   private hidden: readonly object[] = [];
   /**
-   * The properties that have their new value only while the locked method runs, such as a version. Each pair is the state before and after
-   * the refresh, so that `end()` can restore the old value.
+   * The properties that are refreshed only while the locked method runs, such as an entity's version. Each pair has a property's state
+   * before and after the refresh, so that `end()` can restore the old value.
    */
   private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
   private readonly gains: AddedTargets[] = [];
@@ -99,8 +99,8 @@ export class EntityRefresh {
   private async runOnLoad(entity: object, taken: readonly SavedProperty[]): Promise<void> {
     const { em, quietly } = this;
     if (!em.getEventManager().hasListeners(EventType.onLoad, metaOf(entity))) return;
-    // The `onLoad` hooks run again, but their changes to properties that were not refreshed are undone. Otherwise a hook that decodes a
-    // value in place would decode it twice.
+    // The entity was refreshed, so its `onLoad` hooks run again. Their changes to the properties that were not refreshed are undone
+    // afterwards. Otherwise a hook that decodes a property would decode the already decoded value.
     const isOld = (each: EntityProperty): boolean =>
       each.persist !== false &&
       !each.mappedBy &&
@@ -153,8 +153,9 @@ export class EntityRefresh {
   }
 
   /**
-   * Adjusts the changed rows for MikroORM's filters, which leave a relation null although the row has a foreign key. If a filter hides the
-   * row's current target, an empty relation stays empty, and an optional one becomes empty.
+   * Corrects the list of changed rows for MikroORM's filters. If a filter, such as a soft delete, hides the target of a relation, MikroORM
+   * loads the relation as null although the row has a foreign key. The refresh does the same: an empty relation stays empty, and an
+   * optional one becomes empty.
    */
   private async withoutFiltered(
     changes: readonly ChangedRow[],
@@ -186,7 +187,8 @@ export class EntityRefresh {
       .filter(({ name }) => !clashes.includes(name))
       .map(({ name }) => ownerOf(entity, name));
     const isVersion = (name: string): boolean => versionsOf(entity).includes(name);
-    // An entity with unflushed changes keeps its old version, so that flushing those changes fails the optimistic lock, as it must.
+    // Another writer has changed the row. If the entity has unflushed changes, it keeps its old version number, so that flushing them fails
+    // the optimistic lock instead of overwriting the other writer.
     const keepsVersion = merge.changesOf(entity).length > 0;
     const checked = hasCheckedVersion(entity) ? metaOf(entity).versionProperty : undefined;
     if (checked !== undefined) recordNewerVersion(entity, twin);
@@ -214,8 +216,9 @@ export class EntityRefresh {
           });
       }
       recordReplaced(before);
-      // Two kinds of new value are undone after the call: a version, which would defeat the caller's optimistic lock, and the target of a
-      // relation that the caller's unknown condition may have left empty on purpose.
+      // Two kinds of refreshed value are set back after the locked call. One is the version, because a newer version would hide a conflict
+      // from the caller's optimistic lock. The other is a relation that was empty, if its query can't be repeated: that query's condition
+      // may have left it empty on purpose.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))
         this.lent.push([before, after]);
       else if (load !== undefined || (model !== undefined && isLoaded(model)))

@@ -41,8 +41,8 @@ export function recordJoins(builder: {
       const exclude = leftOut
         .filter((each) => each.startsWith(`${path}.`) && !joins.some((join) => join.path === each))
         .map((each) => hint.field + each.slice(path.length));
-      // Nested joins with a condition are left out of this record, because they get records of their own. The record has `filters: false`,
-      // because a query builder applies no filters by itself.
+      // Describes how this join has loaded its relation, so that the load can be repeated. A nested join with a condition is left out,
+      // because it is recorded separately. `filters` is false, because a query builder applies no filters by itself.
       const isPlain = ({ field }: typeof hint): boolean =>
         joins.every(
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),

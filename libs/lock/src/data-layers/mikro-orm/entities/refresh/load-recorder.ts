@@ -1,12 +1,13 @@
 /**
- * Records how each relation was loaded. If a collection lacks a row, another writer may have added the row, or the caller's condition may
- * have left it out. Only that condition can tell which. `../../patches.ts` reports each load, and `relation-reader.ts` repeats it.
+ * Records the options with which each relation was loaded, so that a locked call can reload the relation in the same way. Otherwise the
+ * call couldn't tell a row that another writer has added from a row that the caller's condition has left out. `../../patches.ts` reports
+ * each load, and `relation-reader.ts` repeats it.
  *
- * A collection is reloaded with the options of its first load, such as a filter, `populateWhere` or `schema`, though not every filter can
- * be applied again. If a query builder's `orderBy()` has sorted it, new rows go to the end.
- *
- * A load can't be repeated if it had a limit, raw SQL on MikroORM 6, or a query builder whose join is filtered, grouped or goes through a
- * subquery. Reading that collection throws a `LockConfigurationError`, except by `order.items[0]` and `order.items.getItems(false)`.
+ * Limits:
+ * - A reload uses the first load's filters, `populateWhere` and `schema`, but not every filter can be applied again.
+ * - If a query builder's `orderBy()` has sorted a collection, new rows go to the end.
+ * - A load can't be repeated if it had a limit, raw SQL on MikroORM 6, or a query builder whose join is filtered, grouped or goes through a
+ *   subquery. Reading that collection throws a `LockConfigurationError`, except by `order.items[0]` and `order.items.getItems(false)`.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
@@ -58,7 +59,8 @@ interface FilterPeriod {
 interface LoadRecord {
   readonly load: Load;
   /**
-   * The entities that the query itself has found. MikroORM may add others to the relation later, without regard to the query's condition.
+   * The entities that this load has put into the relation. They are saved because MikroORM may add others later, which need not match the
+   * load's condition.
    */
   found?: readonly object[];
 }
@@ -67,11 +69,14 @@ interface LoadRecord {
 const loadRecords = new WeakMap<object, Map<string, LoadRecord>>();
 const periods = new WeakMap<EntityManager, FilterPeriod>();
 /**
- * The `fields` and `exclude` that `Reference.load()` or `init()` has requested for an entity, if the entity's loaded columns don't show
- * them.
+ * For an entity that was already loaded, the `fields` and `exclude` that a later `Reference.load()` or `init()` has requested. They are
+ * saved because the entity may have more columns than that, and so doesn't show what was requested.
  */
 const requestedColumns = new WeakMap<object, Columns>();
-/** Per entity with a fixed schema, the first schema that a query for it has named. */
+/**
+ * For each entity whose class has a fixed database schema: the option `schema` of the first query that had one. It tells in which tenant's
+ * schema the entity's relations must be reloaded.
+ */
 const namedSchemas = new WeakMap<object, string>();
 
 export function recordSchema(entities: readonly object[], { schema }: LoadOptions = {}): undefined {
@@ -194,13 +199,15 @@ export function recordPopulate(
     const earlier = loadRecordOf(entity, name)?.load;
     const isFirst = earlier === undefined;
     if (!isCollection(value)) {
-      // An empty relation keeps the filters and the condition of its earlier query, because they may be the reason why it is empty.
+      // A to-one relation may be empty because the filters or the condition of an earlier query have hidden its target. So if it is empty,
+      // its new record keeps those earlier filters and that condition.
       const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
       if (isFirst || ref === undefined) made.set(recordLoad(entity, name, latest), entity);
     } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
       made.set(recordLoad(entity, name, load), entity);
     } else if (isFirst) {
-      // MikroORM doesn't load a loaded collection again. If such a collection has no record yet, a join of this very query has filled it.
+      // The collection is already loaded, so this populate step will skip it. But no load was recorded for it, which means that a join of
+      // the current query has just filled it.
       made.set(recordLoad(entity, name, joined), entity);
     }
   }
@@ -271,8 +278,9 @@ export function columnsBelow(columns: Columns, relation: string): Columns {
 }
 
 /**
- * Records the columns that `Reference.load()` or `init()` requests for an entity that is loaded already, and so may have more columns than
- * were requested. If two such calls differ, the record is emptied, and the entity's loaded columns count.
+ * Records the `fields` and `exclude` that `Reference.load()` or `init()` requests for an entity that is already loaded. If another writer
+ * replaces that entity in a relation, the replacement is loaded with the same columns. If two calls request different columns, the record
+ * is emptied, and the columns that the entity has are used instead.
  */
 export function recordTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
   const columns = isLoaded(target) ? { fields, exclude } : {};

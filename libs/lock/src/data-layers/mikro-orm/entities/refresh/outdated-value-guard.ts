@@ -41,7 +41,8 @@ export function outdatedValueError(entity: object, name: string, reason: Reason)
 /** Tracks the entity values that one locked call could not bring up to date. The locked method must not change them. */
 export class OutdatedValues {
   /**
-   * The entities or properties that the locked method must not change, each with the data to compare with. Each flush updates that data.
+   * The outdated entities, or single properties (`keys`), that the locked method must not change. `data` has their values as of the last
+   * flush, so that a change can be detected.
    */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
 

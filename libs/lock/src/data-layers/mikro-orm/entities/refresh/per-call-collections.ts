@@ -1,7 +1,10 @@
 /**
- * MikroORM's `populate` skips a collection that is loaded. So a method that finds an entity by its id would get the items that its caller
- * has chosen with `populateWhere`, and its own `populateWhere` would have no effect. In these two cases, the entity gets another
- * collection until the method ends. MikroORM has no hook for a read, so this wraps the loader of the call's own entity manager.
+ * Lets a locked method and its caller populate the same collection with different `populateWhere` conditions. They share their entities,
+ * and MikroORM never populates a loaded collection again. So the method would get the caller's filtered items, and its own `populateWhere`
+ * would be ignored.
+ *
+ * In both cases, the entity gets a fresh collection until the method ends. MikroORM has no hook before a read, so this wraps the entity
+ * loader of the call's entity manager.
  */
 import { Utils, type Collection, type EntityManager } from '@mikro-orm/core';
 import { loaderOf } from '../../private-members.js';
@@ -12,7 +15,7 @@ import { partFor } from './load-recorder.js';
 interface LoadOptions {
   readonly where?: unknown;
   readonly orderBy?: unknown;
-  /** Set by `find()` and `findOne()`, and not by `populate()`. */
+  /** Tells where a load comes from: MikroORM sets this flag in `find()` and `findOne()`, but not in `em.populate()`. */
   readonly ignoreLazyScalarProperties?: boolean;
 }
 
@@ -23,7 +26,7 @@ export class OwnCollections {
   private readonly replaced: Collection<object>[] = [];
   private isOver = false;
 
-  /** @param isChosen - per loaded collection of the caller, whether a condition has chosen its items */
+  /** @param isChosen - for each collection that the caller has loaded, whether it has only some of its items, as after `populateWhere` */
   constructor(
     em: EntityManager,
     private readonly isChosen: ReadonlyMap<Collection<object>, boolean>,

@@ -107,7 +107,8 @@ export async function readTargets(
     schema,
   };
   try {
-    // The join doesn't return an owner that a filter hides. The `populate()` below then loads that owner's relation.
+    // Some relations must be reloaded with a join, as they were loaded at first. That query misses an owning entity that a filter now
+    // hides. The `populate()` below loads the relation of such an entity.
     if (needsJoin(group[0])) {
       const paths = pathsOf([{ ...hint, field: name }]);
       const joined = {
@@ -132,8 +133,8 @@ export async function readTargets(
       { ...copyCondition(options), fields, lookup: false, populateWhere: 'all' } as never,
     );
   } catch (error) {
-    // An error that is not the driver's may come from a filter that lacks its arguments. The relation is then read again without filters,
-    // and its condition counts as unknown.
+    // If the error doesn't come from the database driver, a MikroORM filter may have thrown because it lacks its arguments. So the relation
+    // is read again without filters, and is marked as one whose original query can't be repeated.
     if (error instanceof DriverException || filters === false) throw error;
     for (const relation of group) relation.load = { hint, filters: false, isUnknown: true };
     return readTargets(em, group, rows);
@@ -148,10 +149,10 @@ export async function readTargets(
 const MIN_ITEMS_TO_COUNT = 100;
 
 /**
- * Whether a COUNT query proves that one-to-many collections still have all their rows. That saves reading the collections again, which
- * creates a second object per item.
+ * Checks with a COUNT query whether one-to-many collections are still complete. If so, they needn't be reloaded, which would create a
+ * temporary entity for each item.
  *
- * @param rowOf - the row of an item, if it is unchanged
+ * @param rowOf - returns an item's current row, or undefined if another writer has changed that row
  */
 export async function areComplete(
   em: EntityManager,

@@ -1,7 +1,8 @@
 /**
- * Chooses the database schema in which a locked call reads its caller's entities again, for applications with a schema per tenant. An
- * entity in a tenant's schema knows that schema. An entity that all tenants share has a fixed schema, so only its recorded queries tell in
- * which schema the targets of its relations are. Undefined stands for the schema of the entity manager.
+ * Chooses the database schema from which a locked call reloads its caller's entities, in applications with a schema per tenant.
+ *
+ * An entity of a tenant knows its own schema. An entity that all tenants share doesn't know in which tenant's schema its related rows are.
+ * For that, the schema of the query that loaded it is used. A result of undefined means the entity manager's schema.
  */
 import { hasFixedSchema, metaOf, schemaOf } from '../../private-members.js';
 import { targetsOf } from '../entity-state.js';
