@@ -16,8 +16,9 @@ const MAX_LINES = 20;
 const HEAD = ['  LOCK', 'HOLDER', 'HELD', 'WAITING', 'LONGEST'] as const;
 const NUMBERS = HEAD.indexOf('WAITING');
 /**
- * A hint under the list of locks. An elected leader holds its lock for good while other servers wait, which looks like a stuck lock, and
- * the table of `sqlLock()` doesn't record which holders are leaders.
+ * A hint that the command `list` prints under its table. In a leader election, one server holds a lock permanently while the other servers
+ * wait for it. That looks like a stuck lock. The CLI can't tell the two apart, because the table of `sqlLock()` doesn't record which
+ * holders are leaders.
  */
 const LEADERS_LOOK_STUCK =
   'A leader with a follower looks stuck here, too. The live page of its application tells them apart.';
@@ -47,8 +48,9 @@ export function formatLockList(
     ]);
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
-  // The summary of the hidden locks says "without waiters" only if that is certain. Locks with waiters are sorted first. So if the filter
-  // above has dropped a lock and the list is complete, no hidden lock has waiters.
+  // The line that sums up the locks that are not printed says "without waiters" only if that is known to be true. The store returns locks
+  // with waiters first. So once a lock without waiters has appeared (and was filtered out above), no later lock has waiters. A partial list
+  // allows no such conclusion.
   const kind = listed.length < locks.length && !isPartial ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));
@@ -85,8 +87,8 @@ function scopeOf(factory: string | undefined): string {
 }
 
 /**
- * Whether `list` shows this lock without `--all`. A lock that has been held for long counts even without waiters: a hung job has none,
- * because the other servers skip the job.
+ * Whether the command `list` shows this lock even without `--all`. It does if the lock has waiters or a problem, or has been held for long.
+ * The last case reveals a hung scheduled job. Such a job has no waiters, because the other servers skip it instead of waiting.
  */
 function isNotable({ waiting, trouble, holders }: ListedLock): boolean {
   return waiting > 0 || trouble !== undefined || holders.some(({ held = 0 }) => held > MIN_STUCK_MS);

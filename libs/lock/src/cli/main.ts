@@ -65,7 +65,7 @@ function io(): CommandIo {
   };
 }
 
-/** Asks a yes-or-no question in the terminal. A missing answer (Ctrl-C, Ctrl-D, a closed terminal) counts as a no. */
+/** Asks a yes-or-no question in the terminal. Resolves to false if the user doesn't answer (Ctrl-C, Ctrl-D, a closed terminal). */
 function ask(question: string): Promise<boolean> {
   const terminal = createInterface({ input: process.stdin, output: process.stderr });
   return new Promise((resolve) => {

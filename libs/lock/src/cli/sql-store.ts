@@ -42,8 +42,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
       return rows;
     } catch (cause) {
       const failure = failureIn(driver, cause);
-      // A missing or forbidden table counts as empty for a read. A failed UPDATE always throws, so that a read-only database user learns
-      // that `release` has failed.
+      // If the table is missing or forbidden, a read returns no rows instead of failing. A failed UPDATE always throws, so that a database
+      // user with read-only rights learns that the command `release` has failed.
       if (statement.includes('UPDATE ') || (failure !== 'no table' && failure !== 'schema'))
         throw new LockUnavailableError(errorText(cause), { cause });
       lockTable = failure;
@@ -52,17 +52,19 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   };
   const notices = new NoticeTable(() => ({ sql, table, query }));
   /**
-   * Whether the CLI may ignore an error about the table of `sqlLock()`, because the application seems to use `typeormLock()` instead.
-   * - A missing table is ignored if the table of `typeormLock()` could be read.
-   * - A forbidden table is ignored only if `typeormLock()` has locks to show. It may contain locks, so an empty list would mislead.
+   * Whether the CLI may ignore that it can't read the table of `sqlLock()`. The application may use `typeormLock()` instead, which has
+   * another table.
+   * - If the table of `sqlLock()` is missing, the error is ignored as long as the other table could be read.
+   * - If access is denied, the error is ignored only if the other table has locks to show. Otherwise the CLI would print an empty list,
+   *   although the forbidden table may contain locks.
    */
   const isForgiven = (error: Error): boolean =>
     isTableError(error) &&
     (lockTable === 'notices' ||
       (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
   /**
-   * Awaits a query on the table of `sqlLock()`. Returns the fallback `none` if that table is unusable and `isForgiven` allows ignoring
-   * that. Query the table of `typeormLock()` first, because `isForgiven` depends on the result.
+   * Awaits a query on the table of `sqlLock()`. If that table can't be read and the application seems to use `typeormLock()` instead, this
+   * returns the fallback `none`. Query the table of `typeormLock()` first, because `isForgiven` decides by that query's result.
    */
   const orElse = async <Result>(response: Promise<Result> | undefined, none: Result): Promise<Result> =>
     (await response?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;
@@ -77,8 +79,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
       const noticed = lockStateFromNotices(parseNotices(await notices.read()), key);
       if (noticed.waiters.length + noticed.holders.length > 0) return noticed;
       const stored = await orElse(inspect(key), noticed);
-      // The row of a lease names at most one waiter. So the waiters come from the notices, the rows in which processes report long waits,
-      // if there are any.
+      // A lock's own row in the table of `sqlLock()` names at most one waiter. Processes also report their long waits in separate rows,
+      // called notices. If the notices list waiters for this key, the CLI shows those waiters instead.
       const { waiters } = lockStateFromNotices(parseNotices(await readLeaseNotices()), key);
       return waiters.length > 0 ? { ...stored, waiters } : stored;
     },
@@ -87,7 +89,8 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     close: () => Promise.resolve(connection.close()).then(close),
   };
   return {
-    // Changes the strategy in place instead of copying it, because the store for job records is registered for this very object.
+    // `leases`, the `sqlLock()` strategy, is changed in place instead of copied. The command `jobs` looks up the job records by this very
+    // object, and would find none for a copy.
     strategy: Object.assign(leases, both),
     factory: 'sqlLock() and typeormLock()',
     name: 'The database',

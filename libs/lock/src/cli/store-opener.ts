@@ -61,8 +61,8 @@ export async function awaitStoreResponse<T>(
     // in vain.
     const reason = cause?.message || error.message.replace('has createTable: false, and ', '');
     const advice = error instanceof LockConfigurationError && factory === undefined ? limitation : undefined;
-    // If the table is missing or unusable, the message first says that this is so for both SQL strategies. The library's own message only
-    // advises creating the table of `sqlLock()`, which wouldn't help a user of another strategy.
+    // If no lock table can be used, the message first says that the CLI has tried the tables of both SQL strategies. The original error
+    // only advises creating the table of `sqlLock()`, which wouldn't help a user of `typeormLock()`.
     const scope =
       factory !== undefined && isTableError(error)
         ? `it has no usable table of sqlLock() or typeormLock(). `

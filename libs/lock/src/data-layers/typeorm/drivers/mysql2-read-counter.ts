@@ -7,15 +7,15 @@ import { hasUnquoted, MAY_SELECT, readsNothing } from '../../../sql/sql-text-ana
 import { listenToStatements } from './mysql2-statement-listener.js';
 
 export interface ReadCount {
-  /** All statements that may have read a table. That includes writes, whose triggers may read, and calls of functions. */
+  /** How many statements on the connection may have read a table. That includes writes, whose triggers may read, and function calls. */
   possible: number;
-  /** How many of those statements select, or call a procedure. */
+  /** How many statements on the connection have contained a SELECT, or called a stored procedure. */
   selects: number;
 }
 
 /**
- * The name of the property in which a connection keeps its latest count. Unlike the entry in a `WeakMap`, a property is also found through
- * each new proxy of the connection. The name is no symbol, because a proxy may expect strings.
+ * The name of the property in which a `mysql2` connection stores its counter of reads. A `WeakMap` wouldn't work, because the connection
+ * may arrive wrapped in a new proxy each time. The name is a string, because such a proxy may not expect a symbol.
  */
 const COUNT: `reads${string}` = `reads${randomUUID()}`;
 
@@ -47,10 +47,10 @@ function countStatement(reads: ReadCount, sql: string): void {
 }
 
 /**
- * Takes one of the library's own statements out of a connection's count of reads. That count shows whether a REPEATABLE READ transaction
- * may have taken its snapshot.
+ * Keeps one of the library's own statements from being recorded as a read on this connection. The library counts reads to learn whether a
+ * REPEATABLE READ transaction may already have taken its snapshot.
  *
- * Call this before the statement, and call the returned function after it. Statements that other code sends in between still count.
+ * Call this before the statement, and call the returned function after it. Reads that other code sends in between are still recorded.
  */
 export function discountOneRead(client: object): () => void {
   const reads = (client as Client)[COUNT]?.latest ?? { possible: 0, selects: 0 };

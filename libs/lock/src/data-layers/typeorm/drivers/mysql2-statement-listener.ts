@@ -13,8 +13,9 @@ interface Command {
 }
 
 /**
- * The name of the property in which a connection keeps its listeners. Unlike the entry in a `WeakMap`, a property is also found through
- * each new proxy of the connection. The name is no symbol, because a proxy may expect strings. Each copy of the library has its own name.
+ * The name of the property in which a `mysql2` connection stores the functions that listen to its statements. A `WeakMap` wouldn't work,
+ * because the connection may arrive wrapped in a new proxy each time. The name is a string, because such a proxy may not expect a symbol.
+ * It is random, so that two copies of this library don't share the property.
  */
 const LISTENERS: `listeners${string}` = `listeners${randomUUID()}`;
 

@@ -19,7 +19,7 @@ export class WaitLimit {
   /** Ends the current wait. A call waits for one thing at a time. */
   private giveUp: ((reason: Error) => void) | undefined;
 
-  /** Without arguments, this creates the limit for a statement that waits for no lock, and only has to reach the database. */
+  /** Starts measuring a wait. The defaults suit a statement that waits for no lock: it gets 5 seconds to reach the database. */
   constructor(
     readonly waitTime = 0,
     readonly connectTimeout = 5_000,
@@ -47,7 +47,7 @@ export class WaitLimit {
     );
   }
 
-  /** Extends all limits by this many milliseconds, for a delay that must not count as waiting. */
+  /** Postpones all deadlines of this wait by `duration` milliseconds. Use it after a delay that must not use up the call's `waitTime`. */
   prolong(duration: number): void {
     this.startedAt += duration;
   }

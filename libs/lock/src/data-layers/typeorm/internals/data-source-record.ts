@@ -16,10 +16,12 @@ export interface ManagerContext {
   /** The manager that the running code gets from that library. */
   manager(): unknown;
   /**
-   * Helps to delay the commit hooks of a library such as `typeorm-transactional`, if its transaction is only a savepoint. Returns a
-   * function that moves those hooks to the real commit. Returns undefined if that library has not begun the transaction.
+   * Lets the commit hooks of `typeorm-transactional` or a similar package wait for the real commit. Inside a locked method, that package's
+   * transaction is only a savepoint, so its hooks would run too early.
    *
    * Call this right after the transaction's callback has got its `manager`.
+   *
+   * @returns a function that postpones the hooks, or undefined if that package has not begun this transaction.
    */
   hooksOf?(manager: object): (() => void) | undefined;
 }

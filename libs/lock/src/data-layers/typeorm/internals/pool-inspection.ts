@@ -48,8 +48,11 @@ export function poolSizeOf(source: Source): number {
 }
 
 /**
- * The default of `maxConnections`: all but two connections of the pool, and at least half. If the data source's options name a larger pool
- * than the driver has, the larger size counts, because the application may rely on that many holders at once.
+ * Computes the default of the option `maxConnections`, which limits how many of the pool's connections locks may use. The default is all
+ * but two connections, and at least half of the pool.
+ *
+ * If the data source's options name a larger pool size than the driver reports, the larger size is used. The application may rely on
+ * holding that many locks at once.
  */
 export function connectionsForLocks(source: Source): number {
   const size = Math.max(poolSizeOf(source), poolSizeInOptions(source) || 0);

@@ -147,8 +147,8 @@ export function familyOf({ options: { type } }: Source): SqlFamily | undefined {
 }
 
 /**
- * Returns the SQL of a query. An application may give `query()` a query object of `pg` or `mysql2` instead of a string, and TypeORM passes
- * that on. An object without a text gives `''`, which counts as a write to unknown tables.
+ * Returns the SQL of a query. An application may pass `query()` a query object of `pg` or `mysql2` instead of a string. If that object
+ * contains no SQL, this returns `''`. The library then assumes that the query may write to any table.
  */
 export function textOfQuery(query: unknown): string {
   if (typeof query === 'string') return query;

@@ -15,9 +15,12 @@ export function sourceBehind<T>(provided: T): T {
 }
 
 /**
- * Like {@link sourceBehind}, but unwraps only a proxy that replaces methods, as the proxies of Nest's option `instrument` do. Any other
- * proxy is kept, because in a multi-tenant application it may lead to another database at each call, or prepare runners for the current
- * tenant. A proxy is also kept while it shows the driver of another data source.
+ * Returns the data source that the library should work with, if Nest provides a proxy of it.
+ *
+ * - A proxy that replaces methods is unwrapped. Nest's option `instrument` creates such proxies.
+ * - Any other proxy is kept. In a multi-tenant application, it may choose the current tenant's database, or prepare query runners for that
+ *   tenant.
+ * - A proxy is also kept while its `driver` belongs to another data source.
  */
 export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 'query', unknown>>(
   provided: T,
@@ -30,8 +33,8 @@ export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 
 }
 
 /**
- * Returns the runner behind a proxy. The library must recognise both objects, because a proxy runs some calls on the runner itself, and the
- * runner's manager runs all its calls there.
+ * Returns the real query runner if `runner` is a proxy of one. The library must treat both objects as the same runner, because some queries
+ * bypass the proxy. For example, `runner.manager` always uses the real runner.
  */
 export function withoutProxy(runner: Runner): Runner {
   return types.isProxy(runner) ? runnerBehind(runner) : runner;

@@ -13,8 +13,8 @@ import type { Prototypes } from './private-members.js';
 const FIRST_USE = 'typeormMetadataArgsStorage';
 
 /**
- * Calls `onFound` for each copy of TypeORM that Node has loaded. If TypeORM has not been used yet, the search waits for its first use. A
- * copy inside a bundle is not found.
+ * Looks in Node's module cache for each loaded copy of TypeORM, and calls `onFound` with it. If the application has not used TypeORM yet,
+ * this happens at TypeORM's first use instead. A copy inside a bundle is not found.
  */
 export function findTypeorm(onFound: (prototypes: Prototypes) => void): void {
   if (Reflect.get(globalThis, FIRST_USE) === undefined) {

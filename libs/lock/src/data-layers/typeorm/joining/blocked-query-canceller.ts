@@ -11,14 +11,18 @@ import { serverOf, sessionOf } from '../drivers/pg.js';
 import type { Runner } from '../internals/private-members.js';
 import type { RunnerLink } from '../runners/runner-link.js';
 
-/** If an idle transaction blocks a query of its own code for this long, the library assumes that the code awaits that query. */
+/**
+ * After this long, a query is cancelled if it waits for a row that is locked by the idle transaction around it. The library then assumes a
+ * deadlock: the transaction's code awaits the query, and the query waits for the transaction.
+ */
 const MAX_BLOCKED_MS = 5_000;
 
 /**
- * Sends a query on its own connection. Cancels the query if it waits for a row that the transaction `around` its code has locked, because
- * that wait would never end.
+ * Sends a query that code inside a transaction has made on a second connection. Cancels the query if it waits for a row that this same
+ * transaction has locked, because that wait would never end.
  *
  * @param runner - the runner of the query, on PostgreSQL
+ * @param around - the transaction whose code has made the query
  * @param advice - the end of the error's message
  */
 export async function failIfBlocked<T>(

@@ -47,8 +47,9 @@ export function keepLocksOf(
 }
 
 /**
- * Returns those locked `calls` that were already running when the code entered a callback of this transaction. Example: a locked method
- * that runs `request.manager.transaction(callback)`. Its lock would end before the transaction does, unless it is kept.
+ * Returns the locked `calls` that surround a callback of this transaction, instead of running inside that callback. Example: a locked
+ * method that runs `request.manager.transaction(callback)`. Such a method returns before the transaction commits, so the library must keep
+ * its lock until then.
  */
 export function callsOutside(
   transaction: Transaction,
@@ -97,9 +98,9 @@ export interface KeyOwner {
   readonly transaction: Transaction;
   readonly keys: readonly string[];
   /**
-   * Whether the running locked calls are certainly inside `transaction`. False if the transaction may only have leaked into their async
-   * context. That happens when a function calls `startTransaction()` before its first `await`, because that also changes the context of the
-   * function's caller.
+   * True if the running locked calls are known to be inside `transaction`. False if the transaction may have got into their async context
+   * by accident. That happens when a helper function calls `startTransaction()` before its first `await`: the code that has called the
+   * helper then sees the transaction in its context, too.
    */
   readonly isCertainOwner: boolean;
 }

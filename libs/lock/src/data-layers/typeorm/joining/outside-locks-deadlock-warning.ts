@@ -21,7 +21,10 @@ import type { Runner } from '../internals/private-members.js';
 /** The locked call whose transaction the running code has left with `outsideLocks()`. */
 interface LeftCall {
   readonly label: string;
-  /** The reference is weak, because outside work, such as a timer, may outlive the transaction by days. */
+  /**
+   * The locked call's transaction. The reference is weak, because work started in `outsideLocks()`, such as a timer, may outlive the
+   * transaction by days.
+   */
   readonly transaction: WeakRef<Transaction>;
 }
 
@@ -42,9 +45,10 @@ const POLL_INTERVAL_MS = 1_000;
 const warnings = new LogThrottle(WARNING_INTERVAL_MS);
 
 /**
- * Runs the work of `outsideLocks()`, and stores in its async context which locked call it has left. {@link watchIfOutside} needs that to
- * warn of a deadlock with the call's transaction. The work can't see that transaction's uncommitted writes, including those of its finished
- * nested transactions.
+ * Runs the callback of `outsideLocks()`, and stores the surrounding locked call and its transaction in the callback's async context.
+ * {@link watchIfOutside} uses both to warn if a query of the callback seems to wait for that transaction.
+ *
+ * The callback can't see the transaction's uncommitted writes, not even those of finished nested transactions.
  */
 function leave<T>(work: () => T, from?: Frame): T {
   const label = holderAround(from)?.label;
@@ -68,7 +72,8 @@ export function watchIfOutside<T>(runner: Runner, response: Promise<T>): Promise
     const now = performance.now();
     const transaction = left.transaction.deref();
     if (transaction?.isOpen !== true) return clearInterval(timer);
-    // While the query waits for a connection of the pool, it doesn't count as stuck. A full pool has its own warning.
+    // Restarts the clock while the query still waits for a connection from the pool. That wait is no sign of a deadlock on a row, and a
+    // full pool has its own warning.
     if (waitsForPool(runner)) since = now;
     const stillFor = now - Math.max(since, transaction.root.activeAt ?? 0);
     if (stillFor >= STUCK_MS && !transaction.isBusy && warnings.allows(left.label))

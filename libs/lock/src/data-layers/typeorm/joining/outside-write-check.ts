@@ -70,8 +70,8 @@ export function refusalOfOutsideWrite(
     isRunnerLink(link) &&
     link.source.dataSource.driver === record.dataSource.driver &&
     !nodesOf(currentFrame()).some((node) => 'hooksOf' in node && node.hooksOf === runnerBehind(runner)) &&
-    // The write is allowed if the application has begun a separate transaction for it on purpose. The transaction that `save()` begins by
-    // itself (`SAVE_OUTSIDE`) doesn't count.
+    // The write is allowed if the application has begun a separate transaction for it on purpose. It is still rejected if that transaction
+    // is only the one that `save()` begins automatically (`SAVE_OUTSIDE`).
     (own?.isOpen !== true || nodesOf(currentFrame()).includes(SAVE_OUTSIDE)) &&
     statementsOf(sql, link.family).some((each) => WRITE.test(each));
   if (!isRefused) {
@@ -111,7 +111,7 @@ export function markingSave<T>(manager: Manager, save: () => T): T {
   return begins ? runInside(SAVE_OUTSIDE, save) : save();
 }
 
-/** The error of a write through the manager or runner of a transaction that has ended. */
+/** Creates the error for a write that uses the manager or query runner of a transaction after that transaction has ended. */
 export function refusalOfLateWrite(transaction: Transaction): Error {
   if (!transaction.isCommitted) return transaction.refusal();
   return new LockNotOwnedError(

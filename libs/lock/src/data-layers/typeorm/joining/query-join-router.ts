@@ -58,8 +58,8 @@ export function sendUnjoined<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Sends a query whose code may be inside a transaction with locks on another connection. Depending on that transaction, the query is moved
- * onto its connection, rejected, or sent unchanged.
+ * Chooses the connection for a query, and sends it. The query may come from code inside a transaction that holds locks, but use another
+ * connection, as an injected repository does. Such a query is moved onto the transaction's connection, rejected, or sent unchanged.
  */
 function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   const { sql, runner, own, send } = query;
@@ -68,8 +68,8 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   if ((others.length === 0 && own?.hasLocks !== true) || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  // The running code may also be inside a locked method whose transaction is on another data source. That method counts here, even if it
-  // was called inside the query's own transaction.
+  // Looks for a surrounding locked method whose transaction this query would bypass. Methods with a transaction on another data source
+  // (`foreign`) are included, even if they were called inside the query's own transaction.
   const foreign = levelsAround().filter(({ transaction }) => (transaction.link.source ?? record) !== record);
   const call = [...others, ...foreign].find(
     ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
@@ -97,11 +97,11 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Sends a query of a locked call whose key is kept locked by an outer transaction from `startTransaction()`. The query may need that
- * transaction's uncommitted writes, and is then moved onto its connection.
+ * Sends a query of a locked method whose lock already belongs to an outer transaction from `startTransaction()`. If the query needs that
+ * transaction's uncommitted writes, it is moved onto the transaction's connection.
  *
- * The move is not allowed if the call is also inside another transaction with locks, or perhaps doesn't belong to the outer transaction. A
- * query that would miss the writes is then rejected.
+ * Such a query is rejected instead in two cases: if the method also runs inside a second transaction with locks, or if the library can't be
+ * sure that the method runs inside the outer transaction.
  */
 function sendAsBorrower<T>(
   query: UnjoinedQuery<T>,
@@ -155,32 +155,32 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   // The server has already rolled the outer transaction back, so there are no uncommitted writes that this read could miss. The read stays
   // on its own connection.
   if (reads && around.transaction.isLost) return send();
-  // The query may come from a locked method that has its own transaction. It must then stay in that transaction, where it can't see the
-  // uncommitted writes of the outer transaction. So a read is rejected below if it needs what the outer transaction has written under one
-  // of the method's lock `keys`.
+  // A locked method with a transaction of its own must keep its queries there, so it can't see the outer transaction's uncommitted writes.
+  // `keys` are the lock keys of such a method. Its read is rejected below if the outer transaction has written the same table while it held
+  // one of those keys.
   const keys = isTransactional && isApplicationLink(own.link) ? own.link.laterKeys : [];
   const hasSettings = withSettings.has(runner);
   const missed = missedKey(sql, hasSettings && reads ? [...keys, ...around.laterKeys] : keys, around);
   if (missed !== undefined) return Promise.reject(missedWritesError(missed));
-  // A SELECT that calls a stored function may be a read or a write. Inside a locked call it is treated as a read, so that it is moved into
-  // the outer transaction whenever it may need that transaction's uncommitted writes.
+  // A SELECT that calls a stored function may also write. If a locked method sends such a SELECT, it is still treated as a read. That way
+  // it is moved into the outer transaction whenever it may need that transaction's uncommitted writes.
   const mayRead = !hasSettings && (reads || (isRead(sql) && around.laterKeys.length > 0));
   const isIndependent =
     !mayRead &&
     (hasSettings ||
       (own?.isOpen === true && !isInSaveBesideTransaction()) ||
       around.isSuspended?.() === true);
-  // A write may have to wait if its foreign key refers to a row that the outer transaction has updated. So it counts as needing that
-  // transaction. The exception is a write that can't be moved there (`isIndependent`) on PostgreSQL, where it doesn't wait for such an
-  // update.
+  // A write may have to wait if its foreign key refers to a row that the outer transaction has updated. So the library assumes that such a
+  // write needs the outer transaction. PostgreSQL doesn't wait for such an update, so there the foreign key is ignored if the write can't
+  // be moved into the outer transaction anyway (`isIndependent`).
   const byForeignKey = !isIndependent || around.family !== 'postgres';
   const isNeeded =
     !isTransactional &&
     !(hasSettings && reads) &&
     needsLockedWrites(source.dataSource, sql, lockedWrites, byForeignKey);
-  // A locked method may have written, in the outer transaction, a table whose name the library can't parse, such as `"order-items"`. Any
-  // later read may need that uncommitted write, so all reads are moved into the outer transaction. This doesn't apply to writes, or to a
-  // method that has its own transaction.
+  // The library can't parse some table names, such as `"order-items"`. Once a locked method has written such a table in the outer
+  // transaction, any read may need that uncommitted write. So all later reads are moved into the outer transaction, except those of a
+  // method that has a transaction of its own.
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
@@ -196,17 +196,17 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   if (isIndependent && around.transaction.isOpen) {
     const { transaction } = around;
     const { level, firstKey } = transaction;
-    // This write needs rows of the outer transaction, but can't be moved into it, for example because it has a transaction of its own.
-    // Before it is rejected, it waits a moment for the outer transaction's end. The outer code may not be awaiting the write, as an event's
-    // sender doesn't await a listener, and must not fail because of it.
+    // This write needs rows of the outer transaction, but can't be moved there, for example because it has a transaction of its own. So it
+    // must be rejected, unless the outer transaction commits in a moment. That short wait helps un-awaited code, such as an event listener,
+    // whose rejected write would otherwise fail the outer transaction.
     return transaction.endsSoon().then((hasEnded) => {
       if (transaction.isCommitted) return send();
       throw hasEnded ? independentWriteError(firstKey) : level.refuse(independentWriteError(firstKey));
     });
   }
-  // The query will be moved into the outer transaction, and is recorded because later queries may have to follow it. That is true even for
-  // a read: on MySQL and MariaDB, a read locks its rows if the transaction's snapshot is outdated. Those row locks would block a later
-  // update on another connection.
+  // The query will now be moved into the outer transaction. It is recorded, so that later queries on the same tables are moved there too.
+  // Even a read is recorded: on MySQL and MariaDB, the library makes a read lock its rows if the transaction's snapshot is outdated. Those
+  // row locks would block a later update on another connection.
   if (mayRead) lockedWrites?.noteJoinedRead(sql, around.laterKeys, around.snapshot.isOld);
   else noteJoinedWrite(around, own, sql);
   const inside = (text: string): Promise<T> => {
@@ -216,13 +216,16 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   return around.query(sql, inside, (readOnly) => (readOnly === undefined ? send() : sendOn(readOnly)(sql)));
 }
 
-/** Returns the transactions and savepoints around the running code that have locks, apart from the query's `own` transaction. */
+/**
+ * Returns the transactions with locks, and their savepoints, in which the running code is nested. `own`, the transaction on the query's own
+ * connection, is left out.
+ */
 function otherLevels(own: Transaction | undefined): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
   for (const frame of levelsAround()) {
     const { transaction } = frame;
-    // The loop goes from the innermost transaction outwards. So everything that it has collected before `own` was begun inside `own`, and
-    // is dropped. Only the transactions around `own` count.
+    // Only transactions that surround `own` are wanted. The loop goes from the innermost transaction outwards, so everything that it has
+    // collected before `own` is nested inside `own`, and is dropped.
     if (transaction === own) levels.length = 0;
     else if (transaction.hasLocks && transaction.link.source !== undefined) levels.push(frame);
   }
@@ -258,8 +261,9 @@ function needsLockedWrites(
 }
 
 /**
- * Finds one of the `keys` under which the outer transaction has written a table that this query reads. Other connections can't see those
- * rows until that transaction's COMMIT has its response.
+ * Checks whether a read on another connection would miss uncommitted rows of the outer transaction. Only rows that were written while one
+ * of the lock `keys` was held are considered. Returns that key, or undefined if the read misses nothing. The rows are assumed to be
+ * invisible until the server has confirmed the COMMIT.
  */
 function missedKey(sql: string, keys: readonly string[], around: ApplicationLink): string | undefined {
   if (around.transaction.root.isUndone || !/\bSELECT\b/i.test(sql)) return undefined;
@@ -307,8 +311,9 @@ function noteJoinedWrite(around: ApplicationLink, own: Transaction | undefined, 
   const { transaction } = around;
   around.lockedWrites?.note(sql, around.laterKeys);
   if (own?.isOpen !== true) return;
-  // The write belongs to a `save()` that has begun its own transaction (`own`). But the write was moved into the outer transaction, where a
-  // rollback of `own` can't undo it. So the outer transaction waits for the save, and fails if the save is rolled back.
+  // The write belongs to a `save()` that has begun its own transaction (`own`). But the library has moved the write into the outer
+  // transaction, so a rollback of the save can't undo the write. Therefore the outer transaction delays its commit until the save has
+  // ended, and fails if the save was rolled back.
   const [inner, outer] = [own.level, transaction.level];
   const stopWaiting = transaction.waitFor('a transaction beside it', true);
   own.onEnd(() => {

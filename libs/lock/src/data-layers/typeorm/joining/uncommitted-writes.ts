@@ -17,7 +17,8 @@ import {
  */
 export class LockedWrites {
   /**
-   * For each written table, the keys under which it was written. The entry `undefined` stands for tables that a write's SQL doesn't show.
+   * Maps each table that the transaction has written to the lock keys that were held during those writes. A write whose table can't be told
+   * from its SQL is stored under `undefined`.
    */
   private readonly tables = new Map<string | undefined, Set<string>>();
   /**
@@ -26,13 +27,15 @@ export class LockedWrites {
    */
   private readonly unknown = new Set<string>();
   /**
-   * The lock keys whose holder may have read uncommitted rows of a table that the library can't name. That is so after a write with
-   * unparsable SQL, such as `UPDATE "order-items" …`, and a later read in the same transaction. {@link mayBeContinuedBy} uses these keys.
+   * The lock keys that were held during a read which may have seen uncommitted rows of an unknown table. A table is unknown if the library
+   * can't parse its name, as in `UPDATE "order-items" …`. {@link mayBeContinuedBy} uses these keys to reject a write that would store those
+   * rows' values through another connection.
    */
   private readonly readUnder = new Set<string>();
   /**
-   * The reads that the library has moved into the transaction, and that have locked rows there. Those row locks would block a write on
-   * another connection. Each read is stored as the names in its SQL, any of which may be a table: see {@link namesIn}.
+   * The SELECTs that have locked rows in this transaction, after the library had moved them here from another connection. They are
+   * remembered because their row locks would block a write on another connection. Only the identifiers in each SELECT are stored, since any
+   * of them may be a table: see {@link namesIn}.
    */
   private readonly lockingReads = new Set<string>();
   /**
@@ -44,8 +47,8 @@ export class LockedWrites {
   constructor(private readonly family: SqlFamily) {}
 
   /**
-   * Whether a recorded SELECT calls a function that may write. {@link noteFunctions} decides that, once the database has listed its
-   * functions.
+   * Whether the transaction has run a SELECT that calls a stored function, and it is still unknown whether that function writes.
+   * {@link noteFunctions} settles that, once the library has fetched the list of functions from the database.
    */
   get hasUnclassifiedReads(): boolean {
     return this.reads.size > 0;
@@ -90,11 +93,11 @@ export class LockedWrites {
   }
 
   /**
-   * Whether `sql`, a write on another connection, may store values that come from this transaction's uncommitted rows. Those values would
-   * survive a rollback. The result is true after these steps under the lock `key`:
+   * Whether `sql`, a write on another connection, may store values that were read from this transaction's uncommitted rows. Such values
+   * would survive a rollback. This returns true after these three steps:
    *
    * 1. The transaction has written a table whose name the library can't parse, such as `"order-items"`.
-   * 2. A read in the transaction may have seen that write.
+   * 2. A method that holds the lock `key` has then read in the transaction, and may have seen that write.
    * 3. `sql` may now write the same table.
    */
   mayBeContinuedBy(sql: string, key: string): boolean {

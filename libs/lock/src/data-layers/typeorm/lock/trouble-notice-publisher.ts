@@ -14,12 +14,15 @@ export class TroublePublisher implements LockNotices {
   private readonly table: NoticeTable;
   private readonly timer = new NoticeTimer();
   /**
-   * The TypeORM drivers through which calls have taken locks. A second driver shows that the application has one database per tenant,
-   * behind a proxy of its `DataSource`. So no more than two are kept.
+   * The TypeORM drivers through which calls have taken locks. This set only detects a multi-tenant application whose `DataSource` is a
+   * proxy for one database per tenant. A second driver proves that, so at most two are stored.
    */
   private readonly drivers = new Set<object>();
 
-  /** @param evict - releases a holder of this process, and resolves to whether that holder still had its lock */
+  /**
+   * @param evict - takes a lock away from a call in this process, which is identified by its fencing token. Resolves to whether that call
+   *   still held the lock.
+   */
   constructor(
     private readonly database: () => LockDatabase,
     private readonly evict: (token: number) => Promise<boolean>,
@@ -61,7 +64,7 @@ export class TroublePublisher implements LockNotices {
     }
   }
 
-  /** Releases a holder of another process. */
+  /** Asks another process, through the lock table, to force the release of its lock with this key and fencing token. */
   release(key: string, token: number): Promise<boolean> {
     return this.table.release(key, token);
   }
@@ -71,9 +74,11 @@ export class TroublePublisher implements LockNotices {
   }
 
   /**
-   * Releases the holders that other processes have asked to release by force. Then writes this process's notices, which list the locks that
-   * are held or awaited for long, into the lock table. The replies to the requests are written last, so that a process that reads a reply
-   * also finds the notice of the lost lock.
+   * Exchanges information with other processes through the lock table, in three steps:
+   *
+   * 1. Releases the locks of this process for which another process has requested a forced release.
+   * 2. Writes this process's notices, which list the locks that it has held or awaited for long.
+   * 3. Replies to the requests. This comes last, so that a process that reads a reply also finds the notice about the lost lock.
    */
   private async publish(current: () => readonly Notice[]): Promise<void> {
     const requests = await this.table.requests();

@@ -82,12 +82,12 @@ function transactionAround(manager: Manager, record: DataSourceRecord): HandleTa
 }
 
 /**
- * Runs the callback of a `transaction()` in a savepoint. If the outer transaction was committed first, this calls `afresh` instead, which
- * begins an ordinary transaction.
+ * Runs the callback of a nested `transaction()` in a savepoint. If the outer transaction commits before the savepoint can begin, this calls
+ * `afresh` instead, which begins an ordinary transaction.
  *
- * @param isOfSource - true for `dataSource.transaction()`, for which plain TypeORM would create a new query runner. Subscribers then get a
- *   new runner here too, and its commit event comes at the locked call's end. The exception is if they may already have collected events on
- *   the outer transaction's runner, because the events must stay in order.
+ * @param isOfSource - true for `dataSource.transaction()`, false for `manager.transaction()`. If true, subscribers get a new query runner
+ *   as in plain TypeORM, and its commit event comes when the locked call ends. But if subscribers may already have collected events on the
+ *   outer runner, that runner is reused, so that the events stay in order.
  */
 async function runNested(
   around: HandleTarget,
@@ -101,9 +101,9 @@ async function runNested(
   const { createJoinedRunner, dataSource } = link.source;
   const needsRunner =
     isOfSource &&
-    // The nested transaction needs its own runner if subscribers will see it, or if the application has begun the outer transaction. In
-    // that second case, the callback may also query through the outer runner. Two runners let the library give each query the right session
-    // settings, such as a tenant id.
+    // The nested transaction gets a query runner of its own for one of two reasons. Subscribers expect a new `event.queryRunner`. Or the
+    // application has begun the outer transaction, and may still use the outer runner inside the callback. With two runners, the library
+    // can tell whose session settings, such as a tenant id, each query needs.
     (dataSource.subscribers.length > 0 || link.begunBy === 'application') &&
     transaction.isOpen &&
     !link.hasWrappedEnd &&
@@ -125,8 +125,8 @@ async function runNested(
     if (transaction.isUnderLock) for (const delay of delayHooks) delay?.();
     return result;
   } catch (error) {
-    // After a deadlock, MySQL has rolled back the whole transaction, so the library fails the whole transaction with that error. A ROLLBACK
-    // TO would only report a missing savepoint.
+    // A deadlock makes MySQL roll back the whole transaction, and not only this savepoint. So the library marks the whole transaction as
+    // failed, with the deadlock as the cause. A ROLLBACK TO SAVEPOINT would only report that the savepoint is missing.
     const isLocked = transaction.hasLocks || holderAround(currentFrame()) !== undefined;
     if (isLocked && transaction.begunBy !== 'lock' && hasCode(error, DEADLOCK))
       transaction.fail(error as Error);

@@ -98,7 +98,11 @@ type Patches<Self = object> = Readonly<
 
 type Send = (...args: unknown[]) => Promise<never>;
 
-/** @param isLate - whether the patch goes around a wrapper that the application has added after startup */
+/**
+ * Returns the library's wrappers for the methods of a `DataSource`.
+ *
+ * @param isLate - true if the method to be wrapped is itself a wrapper that the application has added after startup
+ */
 function dataSourcePatches(isLate: boolean): Patches<Source> {
   return {
     /**
@@ -290,8 +294,8 @@ function applyOne<Self>(target: object, name: string, patches: Patches<Self>): v
 }
 
 /**
- * Patches a method of a data source on the object that defines the method, usually the prototype. If the patch became a property of the
- * data source itself, it would hide the method of each copy of that data source.
+ * Patches a method of a data source on the object that defines the method, usually the prototype. The data source itself must get no new
+ * property: a copy of the data source would take that property over, and it would hide the copy's own version of the method.
  */
 function applyToSource(source: Source, name: 'createQueryRunner' | 'query', isLate = false): void {
   const owner = patched.has(unbound(source, name)) ? undefined : ownerOf(source, name);
@@ -363,10 +367,11 @@ export function patchClasses([sources, managers]: Prototypes): void {
 }
 
 /**
- * Patches a data source at its first query or transaction, if a running application wants that.
+ * Patches a data source at its first query or transaction. Does nothing if the TypeORM integration is switched off for this data source, or
+ * in all running Nest applications.
  *
- * @param used - in a multi-tenant application, may be a proxy that leads to another data source at each call, so the patches go to the data
- *   source of its driver
+ * @param used - the data source, or a multi-tenant proxy that leads to a different one at each call. So the real data source is found
+ *   through `used.driver`.
  */
 function patchAtUse(used: Source): DataSourceRecord {
   const source = sourceOf(used.driver);

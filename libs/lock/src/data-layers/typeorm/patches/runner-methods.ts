@@ -94,8 +94,9 @@ export function sendQuery(
     return native(runner, sql);
   }
   const route = (): Promise<unknown> => {
-    // A query in a locked call's own transaction has already been checked, and is sent at once. The exception is while another transaction,
-    // from `startTransaction()`, keeps a lock. The query may need that transaction's uncommitted writes, so it takes the longer path below.
+    // Fast path: a query in a transaction that a locked call has begun was already checked, and is sent at once. That is not safe while any
+    // transaction from `startTransaction()` keeps a lock (`hasKeptHolds`). The query may need that transaction's uncommitted writes, so it
+    // is routed below.
     if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
     const own = applicationLinkOf(sender);
     if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
@@ -146,8 +147,8 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   const link = applicationLinkOf(runner);
   if (link === undefined) return release();
   const { isCommitted, isUnderLock, root } = link.transaction;
-  // The released runner stops referring to its finished transaction, so that the transaction can be garbage-collected. V8 keeps TypeORM's
-  // runners in memory for long, and keeping their transactions too costs 10 microseconds per transaction.
+  // Replaces the released runner's reference to its finished transaction with a placeholder, so that the transaction can be
+  // garbage-collected. V8 collects TypeORM's runners late, and keeping a transaction alive with each costs 10 microseconds per transaction.
   if (isCommitted && !isUnderLock && root.isForgotten) registerTarget(runner, COMMITTED);
   warnIfLeftOpen(runner);
   const returnToPool = (): Promise<void> => {

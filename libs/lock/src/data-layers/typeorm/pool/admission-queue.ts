@@ -10,15 +10,18 @@ interface Waiter {
 }
 
 /**
- * The queue of calls that wait until they may take a connection from the pool.
+ * The queue of locked calls that wait for permission to take a connection from the pool.
  *
- * The calls for one key arrive here one after another, because each first waits for the call before it. If each of them had to pass this
- * whole queue, the later ones would time out. So every second admission goes to the call that has waited longest for its lock. The other
- * admissions go to the head of the queue, so that a backlog of hot keys starves no other key.
+ * Calls for the same key enter this queue one at a time, each after the previous one is done. In a plain FIFO queue, each of them would
+ * start at the back, and the later ones would time out. So this queue alternates: it admits the call that has waited longest for its lock,
+ * and then the call at the front. That way, a backlog on a few busy keys doesn't starve other keys either.
  */
 export class AdmissionQueue {
   private readonly waiters = new Map<Admit, Waiter>();
-  /** Yields the head of the queue. The iterator is kept, because a new one would have to skip all deleted entries of the map. */
+  /**
+   * An iterator over `waiters` that yields the call at the front of the queue. It is reused, because each new iterator would first have to
+   * skip all deleted entries of the map.
+   */
   private heads: Iterator<Waiter> | undefined;
   /** A binary heap with the oldest call first, because thousands of keys may wait. */
   private readonly heap: Waiter[] = [];

@@ -48,8 +48,9 @@ export class HookFailure extends Error {
 }
 
 /**
- * What a call of `typeormLock()` needs to take a connection, after it has waited for its key in memory. `position` is its place in the
- * pool's queue, and `permit` is its right to use one of the `maxConnections`.
+ * What a call of `typeormLock()` needs to take a connection, once no other call of this process is ahead of it for the same key.
+ * - `position`: where its request belongs in the pool's queue.
+ * - `permit`: its right to use a connection, within the limit of the option `maxConnections`.
  */
 export interface Admission {
   readonly position: PoolQueuePosition;
@@ -181,8 +182,9 @@ export class Checkouts {
   }
 
   /**
-   * Returns a runner's connection to the pool, after the promise `usable` has resolved. Never rejects, because the transaction is over.
+   * Returns a runner's connection to the pool. Never rejects, because the runner's transaction is already over.
    *
+   * @param usable - is awaited first, and resolves when other code may safely use the connection
    * @param admitNext - lets the next waiting locked call request a connection. If the pool is overloaded, this is called before the
    *   release, so that the next call is in the pool's queue in time to get this connection.
    */
@@ -191,8 +193,8 @@ export class Checkouts {
     const { dataSource } = this.record;
     if (admitNext !== undefined && (poolQueueOf(dataSource)?.length ?? 0) > 0) {
       if (!hasIdleConnection(dataSource)) admitNext();
-      // The release waits for one pass of the event loop. If `pg` has idle connections, it hands them to waiting requests in the next tick.
-      // A release now would make `pg` do that at once, and the pool's listeners would run in this call's async context by mistake.
+      // Delays the release by one pass of the event loop. `pg` may be about to give idle connections to waiting requests, in the next tick.
+      // An immediate release would trigger that now, and the pool's event listeners would then wrongly run in this call's async context.
       await nextImmediate();
     }
     try {
@@ -230,7 +232,10 @@ export class Checkouts {
 
 const POOL_WATCH_MS = 200;
 
-/** To keep the pool's last connection free, a call is delayed for at most this share of its `holdAtMost`. */
+/**
+ * A locked call may be delayed so that the pool's last connection stays free for other work. This limits the delay to a share of the call's
+ * option `holdAtMost`, its maximum time with the lock.
+ */
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**

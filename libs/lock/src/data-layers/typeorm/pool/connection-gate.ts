@@ -41,10 +41,7 @@ export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
   private readonly permitWaiters = new AdmissionQueue();
   private used = 0;
-  /**
-   * How many locked calls have a connection from the pool right now. A call that was let through but still waits for the pool doesn't
-   * count.
-   */
+  /** How many locked calls have a connection from the pool right now. Calls that are still waiting for the pool are not included. */
   private connected = 0;
   /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
   private readonly nesting = new Map<object, number>();
@@ -73,7 +70,7 @@ export class ConnectionGate {
     return this.queues.get(name)?.stage === 'asking';
   }
 
-  /** Whether the first call in this queue has several keys, and is waiting in the queue of a later key. */
+  /** Whether the first call in this lock's queue locks several keys, and is still waiting in the queue of one of its other keys. */
   isQueued(name: string): boolean {
     return this.queues.get(name)?.stage === 'queued';
   }
@@ -84,10 +81,13 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits until the call is first in its lock's queue. Hundreds of calls may wait here, and the garbage collector copies everything that
-   * they refer to again and again. So a waiting call should refer to few objects.
+   * Waits until the call is first in the in-memory queue of its lock.
    *
-   * @returns true when the call is first. It must later call {@link leave}. False after the wait time, or after {@link dismissWaiters}.
+   * This method should allocate few objects. Hundreds of calls may wait here, and the garbage collector repeatedly copies all that they
+   * refer to.
+   *
+   * @returns true once the call is first, and must later call {@link leave}. False if its `waitTime` is over, or after
+   *   {@link dismissWaiters}.
    * @throws the signal's reason, if the signal aborts first.
    */
   enter(name: string, request: TurnRequest): Promise<boolean> {
@@ -100,15 +100,18 @@ export class ConnectionGate {
   }
 
   /**
-   * Whether any call in this queue has had a connection since `time`. If so, the calls behind it were waiting for the lock, and not for the
-   * pool.
+   * Whether any call in this lock's queue has had a database connection since `time`. This tells why a call in the queue has timed out: if
+   * true, the lock was busy, and if false, the pool gave no connection.
    */
   wasConnectedSince(name: string, time: number): boolean {
     const queue = this.queues.get(name);
     return queue !== undefined && (queue.stage !== 'connecting' || queue.connectedAt > time);
   }
 
-  /** Records the stage of the first call in a queue, and wakes the calls in {@link waitUntilFirstConnects}. */
+  /**
+   * Records how far the first call in a lock's queue has come, for example from `connecting` to `holding`. Wakes the calls behind it that
+   * wait for such a change in {@link waitUntilFirstConnects}.
+   */
   advance(name: string, stage: Stage): void {
     const queue = this.queues.get(name);
     if (queue === undefined) return;
@@ -119,10 +122,10 @@ export class ConnectionGate {
   }
 
   /**
-   * Finds out why a call's `waitTime` has ended in a lock's queue: the lock may be busy, or the first call in the queue may just lack a
-   * connection. So this waits until the first call has a connection, and resolves to how far that call has come. It resolves to undefined
-   * if the waiting call has become first itself.
+   * Finds out why a call has timed out in a lock's in-memory queue. Either the lock is busy, or the call at the front of the queue merely
+   * lacks a connection. To tell which, this waits until the front call is no longer waiting for a connection.
    *
+   * @returns the front call's stage, such as `holding`. Undefined if the timed-out call has reached the front itself.
    * @throws {ResponseTimeout} no connection came in time.
    */
   async waitUntilFirstConnects(name: string, wait: WaitLimit): Promise<Stage | undefined> {
@@ -145,7 +148,10 @@ export class ConnectionGate {
     if (queue?.isTaken === false) this.queues.delete(name);
   }
 
-  /** Counts a nested call while it waits for a lock on the connection of its outer call. {@link adviceOnNesting} uses the count. */
+  /**
+   * Awaits `acquiring`, the lock request of a locked method that was called inside another locked method. Meanwhile the outer method's
+   * `transaction` is recorded as blocking a connection, so that {@link adviceOnNesting} can explain a full pool.
+   */
   async whileNested<T>(transaction: object, acquiring: Promise<T>): Promise<T> {
     const { nesting } = this;
     nesting.set(transaction, (nesting.get(transaction) ?? 0) + 1);
@@ -159,8 +165,8 @@ export class ConnectionGate {
   }
 
   /**
-   * Advice for an error message, if more than half of the connections only wait for the locks of nested calls. The usual advice would not
-   * help then, because a larger pool would fill up, too.
+   * Advice for the error of a call that got no connection. Defined only if more than half of `maxConnections` are used by locked methods
+   * that are waiting for a second, nested lock. The usual advice, a larger pool, would not help then, because that pool would fill up too.
    */
   get adviceOnNesting(): string | undefined {
     const { size } = this.nesting;
@@ -197,7 +203,8 @@ export class ConnectionGate {
         wait,
       );
     } catch (error) {
-      // If the call is no longer in the queue, it was admitted at the last moment, and goes on.
+      // The wait has failed. But if the call is no longer in `permitWaiters`, it has got its permit at the last moment, so the error is
+      // ignored.
       if (this.permitWaiters.delete(admit)) throw error;
     }
     wait.restartConnectTimeout();
@@ -206,11 +213,11 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits for `connected`, which resolves when this call may take a connection, or when the call ahead of it has one. A timeout throws an
-   * error that names the likely cause.
+   * Awaits `connected` within the call's time limits. That promise resolves when this call may take a connection, or when the call ahead of
+   * it in the queue has one. A timeout throws an error that names the likely cause.
    *
-   * The call's `waitTime` limits this wait, unless it is 0. `waitTime: 0` only means "don't wait for the lock's holder", so such a call may
-   * wait for `connectionWaitTime` here.
+   * The limit is normally the call's `waitTime`. But `waitTime: 0` only means "don't wait for another holder of the lock". So for such a
+   * call, the limit is the option `connectionWaitTime`.
    */
   private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
     const isWithin = (limit: number): Promise<boolean> =>

@@ -21,9 +21,10 @@ export class EndedConnection {
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // Frees this connection's place in the pool, if a hook such as `afterTransactionCommit` waits for a second connection while the pool is
-    // full. This is called at once if locked calls fill the pool, and otherwise after a few seconds without progress. The connection is
-    // closed instead of reused, because the hook may not have reset its session settings yet.
+    // `giveUpConnection` resolves a deadlock: a hook such as `afterTransactionCommit` occupies this connection, and waits for a second one
+    // while the pool is full. The library calls it at once if locked calls fill the pool, and otherwise after a few seconds without
+    // progress.
+    // The connection is closed instead of reused, because the hook may not have reset its session settings yet.
     call.giveUpConnection = () => {
       if (this.loans > 0) return;
       source.warnOnce(CONNECTION_GIVEN_UP_WARNING);

@@ -32,8 +32,9 @@ export class LaterKeyTurns {
   ) {}
 
   /**
-   * Waits until the call is first in the in-process queue of each of its `later` keys.
+   * For a call that locks several keys: waits until the call is first in the in-memory queue of each further key.
    *
+   * @param later - the call's keys after its first one
    * @param enter - waits until the call is first in one key's queue, and rejects if that doesn't happen in time
    */
   async take<Key extends { readonly name: string }>(
@@ -41,8 +42,8 @@ export class LaterKeyTurns {
     enter: (key: Key) => Promise<unknown>,
   ): Promise<void> {
     const { gate, first, names } = this;
-    // The locks are sorted again, because their order can differ from that of the keys. The key `stock:07` comes before `stock:1`, but its
-    // lock is `stock:7`.
+    // The keys are already sorted, but the queues must be entered in the order of the lock names, which can differ. For example, the key
+    // `stock:07` sorts before `stock:1`, but its lock is named `stock:7`.
     const rising = later.filter(({ name }) => name > first).sort((a, b) => (a.name < b.name ? -1 : 1));
     const unmarked = [first];
     for (const key of rising) {
@@ -64,8 +65,8 @@ export class LaterKeyTurns {
   }
 
   /**
-   * Runs `request`, which requests a lock from the database. If the call is first in that lock's in-process queue, it leaves the queue when
-   * the response arrives, so that the next call can go on.
+   * Runs `request`, which asks the database for the lock `name`. The call may be at the front of that lock's in-memory queue. If so, it
+   * leaves the queue when the database responds, so that the next call in the queue can go on.
    */
   use<T>(name: string, request: () => Promise<T>): Promise<T> {
     if (!this.names.delete(name)) return request();

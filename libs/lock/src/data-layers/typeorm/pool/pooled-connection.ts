@@ -59,7 +59,7 @@ const wrapped = new WeakMap<object, DriverConnection>();
 export class PooledConnection {
   /** Why the connection has ended, if it has. */
   endReason: string | undefined;
-  /** Called once if the connection ends while a call uses it. */
+  /** Called once if the connection breaks or is closed while a locked call is using it. */
   onEnd: ((reason: string) => void) | undefined;
   /** Undefined if the connection was taken for the library's own statements, or belongs to a transaction that the application began. */
   call: CallCheckout | undefined;
@@ -68,8 +68,9 @@ export class PooledConnection {
   /** The latest attempt to cancel a wait. */
   private cancelling: Promise<unknown> | undefined;
   /**
-   * When the server last responded during a `Script`, which sends several statements one after another, by `performance.now()`. While the
-   * script works on a second connection (`runAside`), this is set to a time in the future, so that this connection doesn't time out.
+   * The time (`performance.now()`) of the server's last response during a `Script`, which is a function that sends several statements in
+   * turn. A script doesn't time out while this time is recent. While the script waits for a second connection's work (`runAside`), this is
+   * set to a time in the future, to prevent a timeout.
    */
   private respondedAt = -Infinity;
   private readonly listener = (error?: unknown): void => {
@@ -117,11 +118,13 @@ export class PooledConnection {
   }
 
   /**
-   * Runs statements, and waits `limit` milliseconds for the response. After a failure, the connection is ended, because nothing else undoes
-   * what the server may still be doing. The connection stays only if the server itself has rejected the statements, or if the wait was
-   * aborted and {@link cancel} has succeeded.
+   * Runs statements, and waits at most `limit` milliseconds for the response.
    *
-   * @param rowLimit - milliseconds after which a wait for a row is cancelled, where the server may not end that wait. Less than `limit`.
+   * After a failure, the connection is closed, because the server may still be running the statements. It stays open in two cases: the
+   * server itself has rejected the statements, or the call was aborted and {@link cancel} has succeeded.
+   *
+   * @param rowLimit - milliseconds after which the library cancels a wait for a locked row, on databases that may not end that wait
+   *   themselves. Must be less than `limit`.
    */
   async run(
     statements: Statements,
@@ -172,8 +175,8 @@ export class PooledConnection {
   }
 
   /**
-   * Waits for a script, which sends several statements one after another. The wait goes beyond `limit` as long as the server keeps
-   * responding, because a pause of this process delays the rest of a script through no fault of the server.
+   * Awaits a script, which is a function that sends several statements in turn. The timeout `limit` is extended as long as the server keeps
+   * responding. Otherwise a pause of this process between two statements would be reported as a timeout of the server.
    */
   private waitForScript<T>(script: Promise<T>, limit: number, wait: WaitLimit): Promise<T> {
     const silenceTimeout = Math.min(limit, wait.connectTimeout);
@@ -195,8 +198,8 @@ export class PooledConnection {
     return script({
       tag: this.tag,
       runAside: (statements) => {
-        // `runAside` sends statements on a second connection. This connection is silent meanwhile, which must not count as a timeout. So
-        // `respondedAt` is set to a time in the future.
+        // `runAside` sends statements on a second connection. This connection gets no responses meanwhile, which would look like a timeout.
+        // To prevent that, `respondedAt`, the time of its last response, is set to the future.
         this.respondedAt = performance.now() + SECOND_CONNECTION_TIMEOUT_MS;
         return this.database
           .runOnPoolOrSpare(statements, SECOND_CONNECTION_TIMEOUT_MS, SECOND_CONNECTION_POOL_WAIT_MS)
@@ -221,12 +224,14 @@ export class PooledConnection {
   }
 
   /**
-   * Cancels this connection's wait for a lock, over a second connection. That is needed when the call has given up, or a statement's own
-   * time limit (`cancelAfter`) has passed, because the server would otherwise take the lock later. The waiting statement may not have
-   * reached the server yet. So the cancellation is repeated until that statement has a response, for at most {@link CANCEL_LIMIT_MS}.
-   * Resolves to whether the response came.
+   * Cancels the statement with which this connection waits for a lock. That is needed when the call has given up or timed out, because the
+   * server would otherwise still take the lock later.
+   *
+   * The cancellation is sent over a second connection, and may overtake the statement. So it is repeated until the statement has its
+   * `response`, for at most {@link CANCEL_LIMIT_MS}.
    *
    * @param poolLimit - milliseconds to wait for a connection of the pool, before a connection outside the pool is opened
+   * @returns whether the response came.
    */
   async cancel(
     response: Promise<unknown>,
@@ -306,8 +311,8 @@ export const CANCEL_LIMIT_MS = 1_000;
 export const ROLLBACK_LIMIT_MS = 5_000;
 
 /**
- * The timeout for statements that taking a lock needs on a second connection, such as the insert of the lock's row on MySQL.
- * `createRowAside` gives MySQL the same timeout.
+ * The timeout for helper statements that run on a second connection while a lock is being taken. An example is the INSERT of the lock's row
+ * on MySQL. `createRowAside`, which builds that INSERT, sets the same timeout in the server.
  */
 const SECOND_CONNECTION_TIMEOUT_MS = 5_000;
 

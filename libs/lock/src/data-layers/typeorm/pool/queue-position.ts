@@ -9,8 +9,9 @@ import type { Source } from '../internals/private-members.js';
 const callRequests = new WeakSet<object>();
 
 /**
- * The connection requests in the pool's queue that a locked call has already been moved directly in front of. Calls whose lock is in
- * another store, such as Redis, don't pass such a request again, so that it can't starve.
+ * The requests in the pool's queue that a locked call has already overtaken. The library moves a locked call forward in that queue, to make
+ * up for the time that it has waited for its lock. A call that locks outside the database, as with `redisLock()`, doesn't overtake these
+ * requests a second time, so they can't starve.
  */
 const overtaken = new WeakSet<object>();
 
@@ -32,8 +33,8 @@ export class PoolQueuePosition {
   private isRecorded = false;
 
   /**
-   * @param alternates - whether the call must not be moved in front of a connection request that another locked call was already moved in
-   *   front of. Locked calls then alternate with the other requests in the pool's queue.
+   * @param alternates - if true, this call doesn't overtake a request in the pool's queue that another locked call has already overtaken.
+   *   Locked calls and ordinary requests then get connections alternately.
    */
   private constructor(
     private readonly source: Source,
@@ -75,7 +76,10 @@ export class PoolQueuePosition {
     return this;
   }
 
-  /** Calls `connect`, and moves the request that it adds to the pool's queue to this position. */
+  /**
+   * Calls `connect`, which requests a connection from the pool. If that request has to wait in the pool's queue, it is moved forward to the
+   * position that this object has recorded.
+   */
   take<T>(connect: () => T): T {
     const queue = poolQueueOf(this.source);
     const others = queue?.length ?? 0;
@@ -83,8 +87,8 @@ export class PoolQueuePosition {
     if (queue?.length !== others + 1) return connecting;
     const own = queue.pop() as object;
     callRequests.add(own);
-    // The request stays at the end of the queue if a connection is idle, or if no other request has come since the call arrived. That
-    // avoids rebuilding a long queue.
+    // Moving the request forward would gain nothing if a connection is idle, or if no other request has joined the pool's queue since the
+    // locked call arrived. So the request stays at the end, which avoids rebuilding a long queue.
     if (hasIdleConnection(this.source) || lastOf(queue) === this.predecessor) {
       queue.push(own);
       return connecting;

@@ -9,8 +9,9 @@ import { within } from '../internals/call-wait-limit.js';
 import { newClientOf, type DriverClient, type Source } from '../internals/private-members.js';
 
 /**
- * One connection outside the pool. The library uses it for its own statements, such as the cancellation of a wait, while long queries fill
- * the pool. The connection is open only while it is in use. After a statement without a response, the library briefly opens another one.
+ * A database connection outside the pool, which is open only while it is in use. The library sends its own statements here when the pool is
+ * full, for example to cancel a wait for a lock. If a statement gets no response, this connection is closed, and the next statement opens a
+ * new one.
  */
 export class SpareConnection {
   /** If the latest attempt to open the connection has failed: the error, and its time by `performance.now()`. */
@@ -51,7 +52,8 @@ export class SpareConnection {
     const client = newClientOf(this.dataSource).on('error', () => undefined);
     const ready = new Promise<DriverConnection>((resolve, reject) =>
       client.connect((error) => {
-        // An attempt that `run` has abandoned also ends with an error. That error is not recorded, because the server has not caused it.
+        // Records why the login has failed, unless `run` has already timed out and closed this `client`. The error would then come from
+        // that closing, and not from the server.
         if (this.opened?.client === client)
           this.refusal = error ? { error, at: performance.now() } : undefined;
         return error ? reject(error) : resolve(this.driver.wrap(client));

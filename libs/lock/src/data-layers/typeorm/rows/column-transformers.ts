@@ -1,9 +1,11 @@
 /**
- * Finds the value that a column with a transformer stores for a segment of a key.
+ * Converts a value from a lock key, such as the `42` in `stock:42`, into what the database stores, for a column with a TypeORM transformer.
  *
- * A segment is a string, but the transformer's `to()` expects the property's type: `'1' + 1` is `'11'`, and `'0'` is true. TypeORM's
- * metadata doesn't have that type. So the string is tried first, and counts if `from()` turns the stored value back into that string.
- * Otherwise `to()` gets each type that the string can stand for, until `from()` returns a value of the same type.
+ * The key's value is a string, but the transformer's `to()` expects the property's type, which TypeORM's metadata doesn't tell. The wrong
+ * type gives wrong results: `'1' + 1` is `'11'`, and `'0'` is truthy. So the type is found by trial:
+ *
+ * 1. `to()` gets the string. The result is accepted if `from()` turns it back into that string.
+ * 2. Otherwise `to()` gets the value as a number, a bigint or a boolean, until `from()` returns that same type.
  */
 import type { ValueTransformer } from 'typeorm';
 import { attempt } from '../../../utils/provider-proxies.js';
@@ -14,7 +16,8 @@ import { attempt } from '../../../utils/provider-proxies.js';
 type Reader = (text: string) => string | undefined;
 
 /**
- * Returns a function that turns a segment of a lock key into the value that a column with transformers stores for it.
+ * Returns a function that converts a value from a lock key, such as the `42` in `stock:42`, into what the database stores. That function
+ * applies the column's TypeORM `transformers`.
  *
  * @param read - parses a text as a value of the column, without the transformers
  * @param asLoaded - turns a stored value into what the driver gives to `from()`
@@ -33,19 +36,19 @@ export function transformingReader(
     attempt(() => transformers.reduceRight((last, each): unknown => each.from(last), asLoaded(stored)));
 
   /**
-   * Detects that a transformer has mapped a key's segment (`value`) to the wrong row. It passes the `stored` value back through `from()`,
-   * and checks whether that gives something else, such as `'closed'` for the segment `1`, or `true` for `2`. An object can't be compared,
-   * and gives false.
+   * Whether the column's transformer has turned the `value` from a lock key into a `stored` value that belongs to another row. To find out,
+   * this converts `stored` back with `from()`. The row is wrong if, for example, `1` comes back as `'closed'`, or `2` as `true`. If an
+   * object comes back, it can't be compared, and this returns false.
    */
   const isOtherRow = (value: string, stored: string): boolean => {
     if (stored === value) return false;
     const loaded = load(stored);
-    // `from()` has returned a string, which may be just another spelling of the key's segment, such as upper case, or with a prefix. So the
-    // string means another row only if it is no valid value of the column, and doesn't contain the segment.
+    // `from()` has returned a string. It may differ from the lock key's `value` and still mean the same row, for example if it is in upper
+    // case or has a prefix. So the row is judged wrong only if the string is invalid for the column, and doesn't contain `value` either.
     if (typeof loaded === 'string') return read(loaded) === undefined && !loaded.includes(value);
     const number = Number(value);
-    // A segment that is not a number may still name the right row. It may be a formatted number, such as `123-456`, or differ from the
-    // stored text only in case.
+    // `from()` has returned no string, and the lock key's `value` may not be a plain number. The row is still accepted if `value` may be a
+    // formatted number, such as `123-456`, or differs from the stored text only in case.
     const isSpelling = /\d/.test(value) || stored.toLowerCase() === value.toLowerCase();
     if (Number.isNaN(number) && isSpelling && typeof loaded !== 'boolean') return false;
     return ['number', 'bigint', 'boolean'].includes(typeof loaded) && Number(loaded) !== number;
@@ -60,8 +63,8 @@ export function transformingReader(
       const stored = attempt(() => store(typed));
       if (stored !== undefined && typeof load(stored) === typeof typed) return stored;
     }
-    // This last call has no `attempt()` around it, because an error of `to()` may be the application's own validation, and must reach the
-    // caller.
+    // Unlike the trials above, this call of the transformer's `to()` is not wrapped in `attempt()`, which swallows errors. An error may be
+    // the application's own validation of the value, so the locked call must fail with it.
     const stored = ofText ?? store(value);
     return stored === undefined || isOtherRow(value, stored) ? undefined : stored;
   };

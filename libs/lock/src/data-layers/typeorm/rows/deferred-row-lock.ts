@@ -29,9 +29,9 @@ export class DeferredRowLock {
   ) {}
 
   /**
-   * Returns a function that sends the statements which lock the row.
+   * Returns a function that locks the entity's row, with queries that pass through the application's hooks.
    *
-   * @param isJoined - whether the call runs in a transaction that was already open, which must survive if those statements fail
+   * @param isJoined - true if the transaction was already open before this locked call. It must then stay usable if those queries fail.
    */
   lock({ read, waitTime }: LockParams, isJoined: boolean): Script {
     const { key, row, session } = this;
@@ -55,12 +55,12 @@ export class DeferredRowLock {
   }
 
   /**
-   * Returns a function that locks a key in an open transaction, and then locks the entity's row. The function resolves to the results of
-   * `join`.
+   * Returns a function that locks a key in an open transaction, and then locks the entity's row. That function resolves to the results of
+   * the statements in `join`.
    *
    * @param join - the statements that lock the key
-   * @param unreserve - with `holdAtLeast`, `join` also reserves the key for that time. This statement cancels the reservation, and is sent
-   *   if the row was not locked.
+   * @param unreserve - a statement to send if the row could not be locked. With the option `holdAtLeast`, `join` reserves the key for a
+   *   minimum time, and this statement cancels that reservation.
    */
   lockAfter(join: Statements, params: () => LockParams, unreserve: string | undefined): Script {
     return async (connection) => {

@@ -47,8 +47,9 @@ export function missingRow(resource: Resource, key: string, error: LockTargetNot
 }
 
 /**
- * Creates the error for a key whose value doesn't fit its column. If a client sends `tea` as an integer id, that is just a missing row. But
- * every call fails in the same way if the developer has forgotten `by`, so the error also carries a warning for the log.
+ * Creates the error for a lock key whose value doesn't fit its column, such as `stock:tea` for an integer id. The call fails as for a
+ * missing row, because a client may just have sent a bad id. But the developer may also have forgotten the option `by: 'sku'`, so the error
+ * carries a warning for the log.
  */
 export function impossibleValue(resource: Resource, key: string, cause: LockKeyError): Error {
   const { name } = resource.reader.metadata;

@@ -18,9 +18,10 @@ export interface RunnerCommit {
 
 interface DeferredEnd extends RunnerCommit {
   /**
-   * TypeORM's `transactionDepth` of the application's transaction around the locked call, at the time of this inner commit. If the
-   * application later rolls back to a smaller depth, that undoes the commit. Only the depth shows this, because the library doesn't track a
-   * nested `startTransaction()` on the application's runner.
+   * The `transactionDepth` that the application's query runner had when the locked method made this commit. The commit has only released a
+   * savepoint. So if the application later rolls back to a smaller depth, the commit is undone.
+   *
+   * Only the depth reveals that, because the library doesn't track a nested `startTransaction()` on the application's runner.
    */
   depth: number;
   isUndone: boolean;
@@ -35,9 +36,9 @@ export class DeferredEndEvents {
   private readonly ends: DeferredEnd[] = [];
 
   /**
-   * @param isOwnFirst - decides the order of the commit events. If true, the real transaction's event comes before the delayed events of
-   *   inner transactions, because subscribers have collected older events on its runner. It must be false if the real transaction's hooks
-   *   may reset a session setting, such as a tenant id, because those hooks must then run last.
+   * @param isOwnFirst - returns whether the outer transaction's commit event is sent before the delayed commit events of its inner
+   *   transactions. Return true if subscribers have collected older events on the outer runner, to keep the order. But return false if the
+   *   outer transaction's hooks may reset a session setting, such as a tenant id, which the inner hooks still need.
    */
   constructor(private readonly isOwnFirst: () => boolean) {}
 
@@ -46,9 +47,10 @@ export class DeferredEndEvents {
   }
 
   /**
-   * Called when the application has ended a nested transaction around a locked call. `depth` is TypeORM's `transactionDepth` afterwards. A
-   * rollback also undoes the inner commits whose events are still held back here, so subscribers will get `afterTransactionRollback` for
-   * those.
+   * Called when the application commits or rolls back a nested transaction in which a locked method has run. A rollback also undoes what
+   * the method has committed in there. So the method's delayed `afterTransactionCommit` events become `afterTransactionRollback`.
+   *
+   * @param depth - TypeORM's `transactionDepth` after the nested transaction has ended
    */
   noteNestedEnd(event: EndEvent, depth: number): void {
     for (const end of this.ends) {

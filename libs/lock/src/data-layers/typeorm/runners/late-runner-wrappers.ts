@@ -44,9 +44,11 @@ export function noteEarlyMethods(runner: Runner): void {
 }
 
 /**
- * Whether the runners that share this transaction's connection may pass through a wrapper that the application has put around
- * `createQueryRunner()` after startup. They may not if the wrapper replaces methods such as `release`, because its cleanup would then run
- * in the middle of the transaction.
+ * Whether the application's wrapper of `createQueryRunner()` may run for the query runners that are created inside a locked method. This
+ * concerns only a wrapper that was added after startup.
+ *
+ * Those runners share the connection of the method's transaction. So the answer is false if the wrapper replaces methods such as `release`,
+ * because its cleanup would then run in the middle of that transaction.
  */
 export function mayWrapJoinedRunners(link: RunnerLink): boolean {
   if (link.hasOtherRunners) return true;

@@ -79,9 +79,11 @@ export class InheritedData {
   }
 
   /**
-   * Completes the `data` of a runner that has begun a transaction inside a locked method, after its `afterTransactionStart`. The
-   * application's wrapper of `startTransaction()` may add values to `data`, but has run only for the runner that took the connection. So
-   * the missing values are copied from there.
+   * Copies missing values, such as a tenant id, into the `data` of a runner that has begun a transaction inside a locked method. Call it
+   * after that runner's `afterTransactionStart`.
+   *
+   * The application's wrapper of `startTransaction()` would normally add those values. But the wrapper has run only for the locked call's
+   * outermost runner, so the values are copied from that runner.
    */
   passLateValues({ data }: Runner): void {
     if (this.valuesAfterStart !== undefined) copyValues(this.valuesAfterStart, Object(data) as Data);
@@ -103,7 +105,7 @@ export interface RunningSave extends TreeNode {
   isOver: boolean;
   readonly runner: object;
   hasWritten: boolean;
-  /** The option `data` of the `save()`, and the runner on which subscribers find that data. */
+  /** Set for `save(entity, { data })`: that `data`, and the query runner `on` which subscribers read it as `event.queryRunner.data`. */
   shown?: { readonly on: Runner; data: object } | undefined;
 }
 
@@ -112,9 +114,9 @@ export function isSave(node: TreeNode): node is RunningSave {
 }
 
 /**
- * An async-context marker for a `save()` or `remove()` that runs on another connection than the application's transaction around it.
- * TypeORM begins a transaction for such a save. The marker shows that the application hasn't asked for that transaction, so the save's
- * writes may still be moved into the outer one.
+ * Marks, in the async context, a `save()` or `remove()` that is called inside an application's transaction but uses another connection.
+ * TypeORM automatically begins a second transaction for such a save. The application hasn't asked for that one, so the marker allows the
+ * library to move the save's writes into the application's transaction.
  */
 export const SAVE_BESIDE_TRANSACTION: TreeNode = { kind: 'step', isOver: false };
 
@@ -123,15 +125,19 @@ export function isInSaveBesideTransaction(): boolean {
 }
 
 /**
- * An async-context marker for an ordinary `save()` or `remove()` that may begin its own transaction. {@link isSaveOwnCode} looks for it.
- * `isOver` is true from the start, so that a timer which a subscriber starts doesn't keep the marker in its context.
+ * Marks, in the async context, an ordinary `save()` or `remove()`. {@link isSaveOwnCode} uses the marker to recognise a transaction that
+ * TypeORM begins for the save.
+ *
+ * `isOver` is true from the start, so that the library may drop the marker from long-lived contexts, such as a timer that a subscriber
+ * starts.
  */
 export const STANDALONE_SAVE: TreeNode = { kind: 'step', isOver: true };
 
 /**
- * Whether TypeORM's `save()` or `remove()` is running right now, and not code of the application. The patched `startTransaction()` asks
- * this when it records a transaction in the async context. Such a record can leak into the caller's context, but not if the caller is
- * `save()`.
+ * Whether the running code is TypeORM's own `save()` or `remove()`, and not code of the application.
+ *
+ * The patched `startTransaction()` stores each new transaction in the async context. That can also change the context of outer functions by
+ * accident. It can't if `save()` has begun the transaction, so the library then trusts the stored transaction.
  */
 export function isSaveOwnCode(): boolean {
   const node = currentFrame()?.node;
@@ -149,9 +155,9 @@ export function exposeSaveData(save: RunningSave, on: Runner, data: object): voi
   if (showing.has(on)) return;
   showing.add(on);
   const own = { data: on.data };
-  // Returns the object that has the `data` for the running code: that of the innermost running `save()`, or else the runner's own. Outer
-  // saves don't count. If a subscriber calls `save()` on a repository, plain TypeORM wouldn't give that inner save the outer one's `data`
-  // either.
+  // Returns the object whose `data` the running code must see: that of the innermost running `save()`, or else the runner's own. The `data`
+  // of an outer save is never used. That matches plain TypeORM, where a `save()` that a subscriber calls on a repository doesn't inherit
+  // the outer save's `data`.
   const holder = (): { data: object } => {
     const shown = nodesOf(currentFrame())
       .filter(isSave)

@@ -39,7 +39,7 @@ import { onStandIn, replayStartSubscribers } from './start-hook-stand-in.js';
 export interface ConnectionGuard {
   /** The name of the lock's strategy, for errors. */
   readonly strategy: string | undefined;
-  /** Tells the transaction's locks that they are lost. */
+  /** Reports the loss to each lock that is held in this transaction, so that the locked methods' signals abort. */
   tellLoss(loss: LockLostError): void;
   /** Sends a query, and checks by its response that the server still holds the transaction. */
   send<T>(query: () => Promise<T>): Promise<T>;
@@ -236,8 +236,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Counts a query in {@link uses}, so that `lockedRow()` reads its row again. The query counts as soon as it is made, even if it is still
-   * queued, because a later read would have to wait for this query and see its effect.
+   * Records that a query may change rows in this transaction, so that `lockedRow()` fetches its row again instead of returning the copy
+   * that it got with the lock. Call this as soon as the application makes the query, even if the query is still queued, because a later
+   * read must already see its effect.
    */
   noteUse(): void {
     this.uses += 1;
@@ -248,8 +249,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Whether this savepoint comes from the outermost `@Transactional()` method inside a locked call. That decorator would normally just join
-   * the open transaction. It has begun a savepoint only because its library doesn't know of the locked call's transaction.
+   * Whether this savepoint was begun by the outermost `@Transactional()` method inside a locked call. That decorator normally joins an open
+   * transaction, and creates no savepoint. Here it has begun one only because its package, such as `typeorm-transactional`, doesn't know of
+   * the locked call's transaction.
    */
   mayHaveJoined(level: Level): boolean {
     if (
@@ -336,9 +338,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
     const noteRaw = (result: T): T => ((this.rawSavepoints ??= new RawSavepoints()).note(sql), result);
     return response.then(mayBeRaw ? noteRaw : undefined, async (error: unknown) => {
       const { ending } = this.transaction;
-      // On MySQL and MariaDB, an error doesn't show whether the server has rolled back the whole transaction, and freed its locks. So
-      // `ending`, which tracks how the transaction ends, must find that out. On PostgreSQL, or after a broken connection, the error has
-      // already shown what is lost.
+      // After a failed statement, MySQL and MariaDB may have rolled back the whole transaction and freed its locks, and the error doesn't
+      // say so. `handleFailedStatement` finds that out. It isn't needed on PostgreSQL, or after a broken connection, because the error
+      // itself shows what is lost there.
       if (lockedFamily === 'mysql' && isRefusal(error))
         await ending.handleFailedStatement(error, lockedFamily, { mayBeInSavepoint: this.depth > 1 });
       throw ending.errorFor(error);
@@ -383,8 +385,9 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * Runs a query or a `startTransaction()` with the session settings, such as the tenant id, of the transaction `own` that `runner` has
-   * begun. That matters if the code uses this runner inside the callback of another nested transaction, which may have other settings.
+   * Runs `work`, a query or a `startTransaction()` on `runner`, with the session settings of that runner's own transaction (`own`).
+   * Example: the code uses `runner` inside the callback of another nested transaction, which has set a different tenant id. The query must
+   * still get the tenant id of `own`.
    */
   throughRunner<T>(runner: Runner, own: Level, work: () => T): T {
     const { level } = this.transaction;

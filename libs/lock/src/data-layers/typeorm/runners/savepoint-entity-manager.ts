@@ -66,7 +66,8 @@ export function isThroughEndedManager(): boolean {
 }
 
 /**
- * Whether a nested transaction's savepoint is still open, but the running code's async context is not inside it, as in a stream's callback.
+ * Whether the running code has lost the async context of a nested transaction whose savepoint is still open. That happens, for example, in
+ * a callback of a stream.
  */
 function isOutsideSavepoint(handleTarget: HandleTarget): boolean {
   return handleTarget.savepoint?.state === 'open' && levelOf(handleTarget) !== handleTarget.transaction.level;

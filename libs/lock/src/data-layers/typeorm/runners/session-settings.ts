@@ -95,9 +95,9 @@ export class HookSettings {
    */
   private replaced: Set<string> | undefined;
   /**
-   * The runners whose reset of a setting, such as `RESET app.tenant_id`, the library has skipped, because other code on the same connection
-   * still needs the value. Such a runner may send nothing but further resets. Any other statement would unexpectedly run with the old
-   * value.
+   * The query runners that have sent a statement such as `RESET app.tenant_id`, which the library has skipped because other code on the
+   * same connection still needs the setting. Such a runner believes that the setting is gone. So its later statements are rejected, except
+   * for further resets.
    */
   private runnersWithSkippedReset: WeakSet<Sender> | undefined;
 
@@ -177,11 +177,11 @@ export class HookSettings {
   }
 
   /**
-   * Finds the inner transaction whose end will undo a `SET` that is sent in the savepoint `level`. Returns the outermost transaction
-   * (`root`) if there is none.
+   * Returns the inner transaction to which a `SET` in the savepoint `level` belongs. The setting is undone when that inner transaction
+   * ends. If there is none, this returns the outermost transaction (`root`).
    *
-   * The library reruns hooks such as `afterTransactionStart` for a nested locked call. A `SET` from such a hook belongs to that call's
-   * savepoint.
+   * A special case is a `SET` from a hook such as `afterTransactionStart` that the library runs again for a nested locked method. That
+   * `SET` belongs to the nested method's savepoint.
    */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;

@@ -59,9 +59,11 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
 ]);
 
 /**
- * Calls the subscribers' `beforeTransactionStart` and `afterTransactionStart` again for a nested locked call, because a multi-tenant
- * application may set its tenant id there. A subscriber that also has a commit or rollback hook is skipped. It may count transactions or
- * collect events, and no commit or rollback follows this start. Such a subscriber runs only if no other one can have set the tenant id.
+ * Runs the subscribers' `beforeTransactionStart` and `afterTransactionStart` again for a nested locked method, which gets only a savepoint.
+ * A multi-tenant application may set its tenant id in those hooks.
+ *
+ * Subscribers that also have a commit or rollback hook are skipped, because they would see a start without an end. The exception is the
+ * only subscriber with a start hook, if it must be the one that sets the tenant id.
  *
  * @param hasSetTenant - whether a hook has set a tenant id in this transaction
  */

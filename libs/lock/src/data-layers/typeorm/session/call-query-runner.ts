@@ -82,8 +82,11 @@ export class CallRunner {
   }
 
   /**
-   * Calls a method of the runner, such as `commitTransaction()`, and runs `instead` in place of the statement that TypeORM would send.
-   * `instead` runs at most once. If a wrapper skips the statement, `instead` runs afterwards. No wrapper can hide an error of `instead`.
+   * Calls a method of the query runner, such as `commitTransaction()`, so that the application's wrappers and subscribers run. When TypeORM
+   * is about to send its COMMIT (or START TRANSACTION, or ROLLBACK), the function `instead` runs in its place.
+   *
+   * `instead` runs at most once. If a wrapper never lets TypeORM send the statement, `instead` runs after the method. An error of `instead`
+   * is thrown even if a wrapper catches it.
    */
   async drive(method: keyof typeof STATEMENTS, instead: () => Promise<unknown>): Promise<void> {
     let running: Promise<unknown> | undefined;
@@ -102,10 +105,11 @@ export class CallRunner {
   }
 
   /**
-   * Removes the library's replacements of the runner's `query` and `broadcaster`, after the transaction's end. Does nothing while TypeORM
-   * may still send a START TRANSACTION, COMMIT or ROLLBACK, because the library must intercept those.
+   * Gives the query runner its original `query` and `broadcaster` back, after the transaction's end. Does nothing while a
+   * `startTransaction()`, `commitTransaction()` or `rollbackTransaction()` is running, because the library must still intercept that
+   * method's statement.
    *
-   * @param finished - how many of the intercepted statements have already come, although their TypeORM method is still running
+   * @param finished - how many of those running methods have already sent their statement, and so can be ignored
    */
   restore(finished = 0): void {
     if (this.replacements.length > finished) return;
@@ -182,7 +186,8 @@ export class CallRunner {
       // `running` is what the library has run in place of TypeORM's statement, such as its own COMMIT. If that has failed, TypeORM has
       // wrapped the error, and this `await` throws the original error instead.
       await running;
-      // An error during a rollback is ignored, because a hook's own statement fails in a transaction that has already failed.
+      // Errors of `rollbackTransaction()` are ignored. They are expected if a rollback hook sends a query, because the transaction may
+      // already have failed.
       if (statement !== STATEMENTS.rollbackTransaction) throw error;
     } finally {
       stop();

@@ -51,8 +51,8 @@ export class LockDatabase {
   readonly checkouts: Checkouts;
   readonly spare: SpareConnection;
   /**
-   * A second connection outside the pool, only for {@link cancelAbandoned}. The first one, {@link spare}, may itself be waiting for the
-   * table that blocks the statement to be cancelled.
+   * A connection outside the pool that only {@link cancelAbandoned} uses. The general-purpose {@link spare} can't do that job, because it
+   * may be blocked by the same locked table as the statement that must be cancelled.
    */
   private readonly canceller: SpareConnection;
   private isIdentified: boolean;
@@ -221,14 +221,14 @@ export class LockDatabase {
   }
 
   /**
-   * Cancels the statement that a database session is still waiting in after its connection was closed. During a backup, such sessions wait
-   * for a locked table, and would use up the server's connections.
+   * Cancels a statement that is still waiting in the server, although the library has closed its connection. That happens while a backup
+   * locks a table. Without the cancellation, such sessions would pile up and use up the server's connections.
    */
   cancelAbandoned(tag: string): void {
     const cancel = this.dialect.adminStatements.cancelAbandoned?.(tag);
     if (cancel === undefined) return;
-    // The cancellation uses a connection outside the pool, and the pool only if the server allows no further connection. If the server
-    // doesn't respond, an attempt to log in would keep one of the pool's connections blocked.
+    // The cancellation is sent on a connection outside the pool. The server may be hanging, and a login through the pool would then block
+    // one of the application's connections. The pool is used only if the server refuses a further connection.
     this.canceller
       .run(cancel, SPARE_LIMIT_MS)
       .catch((error: unknown) => (isServerFull(error) ? this.run(cancel) : undefined))
@@ -297,7 +297,10 @@ export class LockDatabase {
     await this.lastPing.response;
   }
 
-  /** Whether a call holds the lock for which a statement has just timed out. True if the server can't say. */
+  /**
+   * Asks the database whether some call really holds this lock, after a request for it has timed out. Resolves to true if that can't be
+   * found out.
+   */
   async hasHolder(lock: LockIdentity, limit: number): Promise<boolean> {
     const statement = this.dialect.adminStatements.lookForHolder?.(lock);
     return (
@@ -306,7 +309,10 @@ export class LockDatabase {
     );
   }
 
-  /** Turns an error of the driver into the error that the user gets. The caller must handle the failures `busy` and `deadlock` itself. */
+  /**
+   * Turns an error of the driver into the library error that the application gets. Don't call this for a busy lock or a deadlock: the code
+   * that requests the lock must handle those itself.
+   */
   failure(error: unknown, key?: string): Error {
     const context = { key, strategy: this.strategy, cause: error };
     const { dialect } = this;
@@ -363,12 +369,15 @@ export class LockDatabase {
 const CLOSE_LIMIT_MS = 11_000;
 
 /**
- * The timeout for statements on the spare connection outside the pool. After this time, a query such as that of `inspect()` waits for the
- * pool instead.
+ * The timeout for statements on the spare connection, which the library opens outside the pool when the pool is full. If a query of
+ * `inspect()`, for example, times out there, it is sent again through the pool.
  */
 const SPARE_LIMIT_MS = 2_500;
 
-/** How long `ping` and `hasHolder` wait for the pool. Short, because a call with `waitTime: 0` is waiting for their result. */
+/**
+ * How long `ping` and `hasHolder` wait for a pool connection, before they open one outside the pool. The time is short, because a locked
+ * call with `waitTime: 0` may be waiting for their result, and must fail quickly.
+ */
 const SHORT_POOL_LIMIT_MS = 20;
 
 export function findDataSource(

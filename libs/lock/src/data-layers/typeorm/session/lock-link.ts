@@ -43,16 +43,16 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly session: LockSession;
   readonly runner: JoinedRunner;
   /**
-   * A callback that lets the next waiting call for the same key request a connection. It is called when the COMMIT is sent, or after the
-   * rollback.
+   * A callback that lets the next call in this process's queue for the same key request a connection. It is called when the COMMIT is sent,
+   * or after the rollback.
    *
-   * So the calls for one key never wait for a connection in parallel. Behind a busy PgBouncer, each of them waits through PgBouncer's whole
-   * queue.
+   * As a result, the calls for one key request their connections strictly one after another. Behind a busy PgBouncer, each of them
+   * therefore waits through PgBouncer's whole queue.
    */
   onEnding: (() => void) | undefined;
   /**
-   * For a call with several keys: its places in the in-process queues of the keys after the first. The call will lock those keys in this
-   * same transaction.
+   * Set if the call locks several keys, all in this transaction. It keeps the call at the front of the in-memory queues of the keys that
+   * the call has not locked yet.
    */
   laterKeyTurns: LaterKeyTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/test-wrapping-transaction.ts`. */
@@ -84,8 +84,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   /**
    * @param connection - the connection on which the transaction has just begun
-   * @param key - for messages: the key, or the keys
-   * @param ttl - milliseconds after which the server drops a silent holder
+   * @param key - the call's lock key or keys, as error messages show them
+   * @param ttl - milliseconds without a statement after which the server ends the transaction, and so releases its locks
    */
   constructor(
     private readonly database: LockDatabase,
@@ -120,9 +120,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   connect(): Promise<unknown> {
     const { driverConnection } = this.session.openConnection;
-    // A test may wrap everything in one transaction, and the call then uses the test's connection. That doesn't work if the application has
-    // wrapped the runner's `query`. Queries then go through the call's own connection, so this must return that connection too, for the
-    // savepoints.
+    // If a test wraps everything in one transaction (`inTest`), the locked call uses the test's connection. But if the application has
+    // wrapped the runner's `query`, the call's queries go through the call's own connection. This must then return that connection too, so
+    // that savepoints are created where the queries run.
     return (this.isQueryWrapped ? undefined : this.inTest?.connect()) ?? Promise.resolve(driverConnection);
   }
 
@@ -155,25 +155,25 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    */
   run<T>(work: () => Promise<T>): Promise<T> {
     const { transaction } = this;
-    // The work normally waits for hooks such as `afterTransactionStart`. It must not if the code is already inside the transaction, because
-    // such a hook may have made this call, and would wait for itself. And a transaction that is no longer open runs no hooks.
+    // `work` normally starts only after hooks such as `afterTransactionStart` have run. It starts at once in two cases:
+    // - The running code is already inside this transaction. It may be such a hook, which would then wait for itself.
+    // - The transaction is no longer open, so no hooks will run.
     if (transaction.frame !== undefined || !transaction.isOpen) return transaction.enter(work, true);
     return transaction.enter(() => (this.starting ??= this.start()).then(work), true);
   }
 
   /**
-   * Runs TypeORM's `startTransaction()` for the sake of its hooks. Nothing is sent in place of TypeORM's statement, because the message
-   * that took the lock has already begun the transaction.
+   * Calls TypeORM's `startTransaction()`, only so that the application's hooks run. Its START TRANSACTION is not sent, because the library
+   * has already begun the transaction when it took the lock.
    *
-   * So the hooks run only after the lock is taken. In a multi-tenant application, they may choose the schema or the visible rows, so
-   * `typeormLock()` locks an entity's row only after them. That costs one more round trip if a subscriber has a hook such as
-   * `afterTransactionStart` or `beforeQuery`.
+   * The hooks may choose a tenant's schema or visible rows. So if a subscriber has a hook such as `afterTransactionStart` or `beforeQuery`,
+   * `typeormLock()` locks an entity's row only after this method. That costs one more round trip.
    */
   private async start(): Promise<void> {
     const { host, runner } = this;
     let shown: object | undefined;
-    // The application's wrappers put their values on `host`, the real runner that has the connection. Subscribers get `runner` instead, so
-    // this copies the values there.
+    // `host` is the real query runner, on which the application's wrappers store values such as a tenant id. Subscribers get a different
+    // object, `runner`. So `show` copies the `data` and custom properties of `host` to `runner`.
     const show = (): Promise<void> => {
       if (host.data !== shown) runner.data = shown = host.data;
       for (const name of this.hasSubscribers ? Reflect.ownKeys(host) : [])
@@ -205,9 +205,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     } catch (error) {
       if (transaction.isCommitted) this.isUnclean = true;
       else await this.rollback();
-      // If a subscriber has thrown after the commit, the error is passed on, as in TypeORM. It gets a note that the commit has succeeded,
-      // so that the caller doesn't assume a rollback. If the connection is already released (`own` is undefined), the error comes from a
-      // second `commit()`, and gets no note.
+      // An error after a successful commit comes from a subscriber, and is thrown as in TypeORM. Its message gets a note that the commit
+      // has succeeded, so that the application doesn't assume a rollback. No note is added if the connection is already released (`own` is
+      // undefined), because the error then comes from calling `commit()` twice.
       throw transaction.isCommitted && this.own !== undefined
         ? markAsAfterCommit(error, 'afterTransactionCommit')
         : error;
@@ -297,7 +297,8 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     if (!transaction.isOpen || this.starting === undefined) await send();
     if (transaction.isCommitted) return;
     if (this.starting === undefined) {
-      // No work has run, so `startTransaction()` was never called, and TypeORM has nothing to roll back. Only the events are broadcast.
+      // The locked method never started, so TypeORM's `startTransaction()` was not called, and its `rollbackTransaction()` can't be used.
+      // The subscribers are sent the rollback events directly instead.
       if (this.hasSubscribers)
         for (const event of ROLLBACK_EVENTS) await this.broadcast(event).catch(() => undefined);
     } else if (!this.isInDoubt) {
@@ -323,13 +324,13 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const connection = session.detach();
     if (connection === undefined) return;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
-    // If the connection is closed, its session may still run in the server, so `endWork` ends that session over a second connection. This
-    // must start before the next call for this key may go on, because that call could take the pool's last connection. The next call
-    // doesn't wait for the result.
+    // If the connection was closed, the server may still be running its query. `endWork` ends that session over a second connection. It
+    // must request that connection before the next call for this key is woken below, because that call could take the pool's last one. The
+    // next call doesn't wait for `endWork` to finish.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
-    // A hook of `startTransaction()` or `commitTransaction()` is still running, so the library is still waiting to intercept TypeORM's
-    // START TRANSACTION or COMMIT. If the connection went back to the pool now, the library could intercept a statement of unrelated code.
-    // So the connection is closed.
+    // The connection is closed if a hook of `startTransaction()` or `commitTransaction()` is still running. The library is then still set
+    // to intercept the next START TRANSACTION or COMMIT on this connection. Back in the pool, the connection could have a statement of
+    // unrelated code intercepted.
     if (this.callRunner.isStartingOrCommitting)
       connection.destroy('a hook was still running at the rollback');
     this.keepForHooks(connection);
@@ -343,8 +344,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
    */
   private keepForHooks(connection: PooledConnection): void {
     this.passKey();
-    // `permit` is this call's right to one of the `maxConnections`. It is passed to the next call after one pass of the event loop, even if
-    // slow hooks still use the connection. Without slow hooks, the connection is back in the pool by then, so the next call can reuse it.
+    // The option `maxConnections` limits the connections that locks use, and `permit` is this call's share of it. The next waiting call
+    // gets the permit after one pass of the event loop. Usually this connection is back in the pool by then, and can be reused. If slow
+    // hooks still use the connection, the next call doesn't wait for them.
     const permit = connection.call?.permit;
     const passing = permit && setImmediate(() => permit.leave());
     this.ended = new EndedConnection(connection, this.call, this.source, () => {

@@ -26,10 +26,10 @@ import { ResponseTimeout, type WaitLimit, within } from '../internals/call-wait-
 type LossListener = (reason: string, remedy?: string) => void;
 
 /**
- * Where a lock stands among a transaction's savepoints. This decides whether a rollback to a savepoint takes the lock from a call that
- * still needs it.
+ * The two savepoints that matter for a lock inside a transaction. They tell whether a rollback to a savepoint frees a lock that a running
+ * method still needs.
  *
- * - `takenIn` is the savepoint that was newest when the lock was taken. Its rollback frees the lock.
+ * - `takenIn` is the savepoint that was newest when the lock was taken. Rolling it back frees the lock.
  * - `level` is the savepoint in which the locked method runs.
  *
  * Without a savepoint, both are the transaction itself.
@@ -55,11 +55,14 @@ export class LockSession implements ConnectionGuard {
   readonly joined: LockIdentity[] = [];
   private readonly tag: string;
   /**
-   * The transaction's connection. It is cleared at the end for the sake of the garbage collector. Calls that have waited long are in V8's
-   * old generation, and each minor collection copies what they still refer to. With hundreds of calls, that pauses the process.
+   * The transaction's connection. It is set to undefined when the transaction ends, to make garbage collection cheaper. Otherwise finished
+   * calls in V8's old generation would keep young objects alive, and each minor collection would copy those. With hundreds of calls, that
+   * pauses the process.
    */
   private connection: PooledConnection | undefined;
-  /** One listener for each lock that is held in the transaction. */
+  /**
+   * The callbacks to call when a lock is lost, one for each lock in this transaction. Each maps to the savepoints that its lock depends on.
+   */
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's response to the BEGIN had arrived, by `performance.now()`. */
   private readonly beginConfirmedAt = performance.now();
@@ -71,15 +74,15 @@ export class LockSession implements ConnectionGuard {
   /** When a row of the open stream was last read. Undefined without a stream. */
   private readAt: number | undefined;
   /**
-   * Milliseconds between the statements that keep the transaction from timing out. `extend()` doesn't change the interval, because a longer
-   * `ttl` only helps while this process can't send those statements.
+   * Milliseconds between the keep-alive statements that stop the server from ending this transaction as idle. The interval stays the same
+   * when `extend()` raises the `ttl`. The longer `ttl` is only meant for times when this process can't send those statements.
    */
   private readonly renewalInterval: number;
   private renewal: NodeJS.Timeout | undefined;
   /** Whether the server's idle timeout, the `ttl`, may have been set inside a savepoint. That savepoint's rollback would undo it. */
   private isLimitNested: boolean;
 
-  /** @param ttl - milliseconds after which the server drops a silent holder */
+  /** @param ttl - milliseconds without a statement after which the server ends the transaction, and so releases its locks */
   constructor(
     private readonly link: RunnerLink,
     readonly database: LockDatabase,
@@ -127,7 +130,8 @@ export class LockSession implements ConnectionGuard {
     this.link.guard = this;
     patchAroundLateWrappers(this.database.record.dataSource);
     this.scheduleRenewal();
-    // PostgreSQL's `transaction_timeout` ends the connection too, so a running method is rolled back with `LockLostError`.
+    // If the connection ends, the locks are lost, and the running method is rolled back with `LockLostError`. One possible cause is
+    // PostgreSQL's `transaction_timeout`, which closes the connection.
     if (connection.endReason === undefined) connection.onEnd = (reason) => this.lose(reason);
     else this.lose(connection.endReason);
   }
@@ -151,7 +155,7 @@ export class LockSession implements ConnectionGuard {
     return this.transaction.isOpen ? this.leftOfTtl : 0;
   }
 
-  /** Calls the listener once if its lock is lost. Returns a function that removes the listener. */
+  /** Registers a callback for one lock in this transaction, and calls it once if that lock is lost. Returns a function that removes it. */
   onLost(listener: LossListener, place?: LockPlace): () => void {
     // A new lock was just taken, so the savepoints that the application has begun earlier with its own SQL are forgotten. They no longer
     // make a failed query harmless, because on PostgreSQL a failure inside one of them frees the new lock.
@@ -167,8 +171,8 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Runs the library's statements, such as a lock request, in an open transaction, with no query of the application in between. If the
-   * statements fail, their effects are undone before the application's next query runs, unless the whole transaction is lost.
+   * Runs the library's own statements, such as a lock request, inside an open transaction. No query of the application can run in between.
+   * If the statements fail and the transaction survives, their effects are undone before the application's next query.
    *
    * @param rowLimit - returns the milliseconds after which a wait for a locked row is cancelled: see `PooledConnection.run`
    */
@@ -207,10 +211,10 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // If the call was aborted, its waiting statement is cancelled over a second connection. Closing this connection would end the whole
-      // outer transaction. Nothing is cancelled unless the statement was sent, because the cancellation could hit a parallel call's
-      // statement.
-      // Limit: if a proxy sends the cancellation to another server, MySQL keeps waiting for the `waitTime`, and up to 2 seconds more.
+      // If the locked call was aborted, its lock request may still be waiting in the database. It is cancelled over a second connection,
+      // because closing this one would end the whole outer transaction. That is done only if the request was sent. Otherwise the
+      // cancellation could hit the statement of a parallel call.
+      // If a proxy routes the cancellation to another server, MySQL keeps waiting for the `waitTime`, and up to 2 seconds more.
       if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
@@ -228,8 +232,9 @@ export class LockSession implements ConnectionGuard {
     // `extend()`, which would be a deadlock. Returning early is safe, because the server gets the renewal right after the query, before its
     // idle timeout starts.
     if (isBusy) return void renewed.catch(() => undefined);
-    // The renewal is awaited only until the `ttl` is over, because it may be stuck behind something that the application runs directly on
-    // the driver's connection, such as a cursor. The extra 10 ms are for timers that fire a little early.
+    // Awaits the statement that extends the lock, but only until the lock's current `ttl` is over. The statement may be stuck behind
+    // something that the application runs directly on the driver's connection, such as a cursor. The extra 10 ms are for timers that fire a
+    // little early.
     await within(renewed, this.leftOfTtl + 10).catch((error: unknown) => {
       this.endIfOver();
       if (!(error instanceof ResponseTimeout)) throw error;
@@ -294,8 +299,8 @@ export class LockSession implements ConnectionGuard {
         failure instanceof LockLostError ? failure : { reason: failure.message.replace(/\.$/, '') },
       );
     if (!this.transaction.isBusy) return;
-    // The wait is limited, because an un-awaited query may run for ever. After a loss the limit is shorter, because the next holder is
-    // waiting.
+    // Waits for the running query before the rollback. The wait is limited, because an un-awaited query may run for ever. The limit is
+    // shorter after a failure such as a lost lock, because another call may be waiting for the lock.
     const limit = failure === undefined ? ROLLBACK_LIMIT_MS : LAST_QUERY_LIMIT_MS;
     await within(this.transaction.drain(), limit).catch((error: unknown) =>
       this.destroyConnection(errorText(error)),
@@ -356,9 +361,9 @@ export class LockSession implements ConnectionGuard {
   get adviceOnTtl(): string | undefined {
     if (this.leftOfTtl > 0) return undefined;
     const { refusal } = this.database.spare;
-    // The lock may have been lost because no second connection could be opened. During a long query, the library needs one to check that
-    // the query still runs. Only a recent failure counts, because that check is retried regularly. An older failure means that the process
-    // itself stood still.
+    // During a long query, the library keeps the lock alive by checking over a second connection that the query still runs. If that
+    // connection recently failed to open (`refusal`), this is the likely cause of the loss. An older failure is ignored: the check is
+    // retried regularly, so the lack of a newer try means that this process was paused.
     if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
       const remedy = isServerFull(refusal.error)
         ? '. Allow each process one connection more than its pool size'
@@ -416,7 +421,8 @@ export class LockSession implements ConnectionGuard {
    */
   private scheduleRenewal(): void {
     const { renewalInterval, silence, ttl } = this;
-    // After a failed renewal, the next try comes sooner, and at the latest when the `ttl` ends.
+    // `silence` is the time since the server last confirmed the transaction. If it exceeds the interval, a renewal has failed. The next try
+    // then comes after a third of the interval, and at the latest when the `ttl` ends.
     const delay =
       silence < renewalInterval ? renewalInterval - silence : Math.min(renewalInterval / 3, ttl - silence);
     this.renewal = setTimeout(() => void this.keepAlive(), Math.max(1, delay)).unref();
@@ -471,16 +477,18 @@ export class LockSession implements ConnectionGuard {
   }
 
   /**
-   * Restarts the server's idle timeout, which is the `ttl`. If `duration` is longer, it becomes the new `ttl`. Only {@link endIfOver}
-   * limits the wait for the response.
+   * Keeps the transaction and its locks alive, by restarting the server's idle timeout (the `ttl`). If `duration` is longer than the `ttl`,
+   * it becomes the new `ttl`.
+   *
+   * The statement has no timeout of its own. If no response comes, {@link endIfOver} closes the connection when the `ttl` is over.
    */
   private async renew(duration = 0): Promise<void> {
     const connection = this.openConnection;
     const ttl = Math.max(this.ttl, duration);
     const { dialect } = this.database;
-    // `dialect.renew` only restarts the server's idle timeout, while `limitSilence` also sets its length. That is needed only if the length
-    // changes, or a savepoint's rollback may have undone it. It is avoided otherwise, because on PostgreSQL it calls `set_config`, after
-    // which RDS Proxy no longer shares the connection with other clients.
+    // `dialect.renew` only restarts the server's idle timeout. `dialect.limitSilence` also sets the timeout's length, which is needed if
+    // the length changes, or if a savepoint's rollback may have reset it.
+    // `renew` is preferred: on PostgreSQL, `limitSilence` calls `set_config`, which makes RDS Proxy pin the connection to this client.
     const renewal = duration > 0 || this.isLimitNested ? dialect.limitSilence(ttl) : dialect.renew(ttl);
     await this.send(() => connection.run(renewal, Infinity));
     this.ttl = ttl;

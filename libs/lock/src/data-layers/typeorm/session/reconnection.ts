@@ -26,7 +26,10 @@ const loginTimes = new WeakMap<object, number>();
  *   fails at the first write, and the connection stays in the pool.
  */
 export class Reconnection {
-  /** When the call found the first stale connection. */
+  /**
+   * When the locked call first got a dead or read-only connection from the pool, by `performance.now()`. Connections that were opened
+   * before this time may be stale, too.
+   */
   private since = Infinity;
   private dropped = 0;
   /**
@@ -41,10 +44,11 @@ export class Reconnection {
   ) {}
 
   /**
-   * Rolls back a try that has failed. Resolves to true if the try's connection was stale, and the call should try another connection.
+   * Rolls back a failed attempt to begin a locked call's transaction. Resolves to true if the call should retry on another connection,
+   * because this one was stale: dead, or connected to a former primary.
    *
-   * A connection also looks stale if a proxy or PostgreSQL's `transaction_timeout` ends it while the call waits for its lock. The call then
-   * waits again. If a connection that was opened since then ends too, the call fails with `LockUnavailableError`.
+   * The call also retries if a proxy or PostgreSQL's `transaction_timeout` closes the connection during the wait for the lock. But if a
+   * connection that was opened after the first failure breaks too, the call fails with `LockUnavailableError`.
    */
   async undo(connection: PooledConnection, error: unknown): Promise<boolean> {
     const { database, wait } = this;
@@ -71,8 +75,8 @@ export class Reconnection {
     const { orphan, wait } = this;
     if (orphan === undefined) return;
     const { dialect } = this.database;
-    // Tries to end the broken connection's session, and resolves to whether it was still there. If the server rejects the statement, that
-    // is ignored, because the session may have ended by itself.
+    // `end` tries to kill the server session that a broken connection has left behind, and resolves to whether that session still existed.
+    // An error response from the server is ignored, because the session may just have ended by itself.
     const end = (): Promise<boolean> =>
       connection
         .run(dialect.adminStatements.endOrphan(orphan), wait.leftToReachDatabase, wait)

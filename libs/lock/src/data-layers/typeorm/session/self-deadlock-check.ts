@@ -1,14 +1,18 @@
 /**
- * Detects a call that would wait for its own caller, either for a lock, or for the **fence** of a key, which is the row with its fencing
- * token. A second `dataSource.transaction()` inside the first gets another connection. If both transactions request the same lock, the
- * database lets one wait for the other, and sees no deadlock. So this file records which of the application's transactions has **claimed**
- * (requested) which lock or fence.
+ * Detects a deadlock between two nested transactions of the application, which the database can't see.
+ *
+ * A `dataSource.transaction()` inside another one gets a second connection. If both lock the same key, the inner transaction waits for the
+ * outer one, whose code awaits the inner one. The same happens if both write a fencing token for the same key, because that locks the key's
+ * row in the lock table. So this file records which transaction has **claimed** a key in either way.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { levelsAround, type Transaction } from '../../../transactions/state/transaction.js';
 import type { LockDatabase } from './lock-database.js';
 
-/** For each transaction, the keys for which calls have requested a lock or the write of a fencing token in it. */
+/**
+ * For each transaction, the keys that it has claimed. A transaction claims a key when it requests the key's lock, or writes a fencing token
+ * for the key. Either blocks other connections.
+ */
 const ownClaims = new WeakMap<Transaction, Set<string>>();
 
 /**
@@ -18,11 +22,11 @@ const ownClaims = new WeakMap<Transaction, Set<string>>();
 const claimsInside = new WeakMap<Transaction, Map<string, Transaction>>();
 
 /**
- * Records that a call is about to lock a key, or to write its fencing token, in the transaction `own`. Only transactions that the
- * application began are recorded.
+ * Records that the transaction `own` is about to lock a key, or to write a fencing token for it. This is used to detect deadlocks between
+ * nested transactions, so only transactions that the application began are recorded.
  *
- * @throws {LockConfigurationError} a transaction around this one has done so for the same key on another connection, so the call would wait
- *   for its own caller.
+ * @throws {LockConfigurationError} an outer transaction on another connection has already claimed this key. `own` would wait for the outer
+ *   transaction, whose code awaits `own`.
  */
 export function claim(name: string, own: Transaction, { record, strategy }: LockDatabase): void {
   if (own.begunBy !== 'application') return;
@@ -42,8 +46,8 @@ export function claim(name: string, own: Transaction, { record, strategy }: Lock
 }
 
 /**
- * Finds an unfinished transaction that was begun inside `outer`, on another connection, and has requested a lock or written a fencing token
- * for one of these keys.
+ * Finds an unfinished inner transaction that has claimed one of these keys, by requesting its lock or writing a fencing token for it. An
+ * inner transaction is one that the code of `outer` has begun on another connection.
  */
 export function claimantOf(names: readonly string[], outer: Transaction): Transaction | undefined {
   const claims = claimsInside.get(outer);

@@ -62,8 +62,8 @@ function isPlainRead(sql: string): boolean {
 }
 
 /**
- * Whether a statement only begins or releases a savepoint, or renews the lock. Any other `SET` counts as a change, because `SET time_zone`
- * changes the dates that a row shows.
+ * Whether a statement can't change what the transaction reads. That is true of one that begins or releases a savepoint, and of the
+ * library's own `SET` that keeps a lock alive. It is false for any other `SET`, because `SET time_zone` changes how dates are returned.
  */
 function changesNothing(sql: string): boolean {
   return RENEWAL.test(sql) || (readsNothing(sql) && !/\b(?:ROLLBACK|SET)\b/i.test(sql));

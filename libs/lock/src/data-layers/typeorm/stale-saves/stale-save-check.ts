@@ -59,8 +59,9 @@ export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
 }
 
 /**
- * Creates a {@link StaleSaveCheck} for each transaction that one locked method begins, if it would have had REPEATABLE READ without the
- * lock. Inside the lock it has READ COMMITTED, where `save()` can undo another session's change.
+ * Creates a {@link StaleSaveCheck} for each transaction that one locked method begins on MySQL or MariaDB. Such a transaction normally has
+ * REPEATABLE READ, but inside a locked method it becomes a savepoint under READ COMMITTED. There, `save()` can overwrite another session's
+ * change, which the check detects.
  */
 export class StaleSaveChecks {
   private periods: ReadPeriods | undefined;
@@ -68,7 +69,8 @@ export class StaleSaveChecks {
   constructor(private readonly link: CheckedLink) {}
 
   /**
-   * Called when the locked method has begun a transaction. Adds a check if that transaction would have kept a snapshot without the lock.
+   * Called when the locked method has begun a transaction, which becomes a savepoint under READ COMMITTED. Starts checking its `save()`
+   * calls for lost updates, if it would have had a stricter isolation level outside the locked method.
    *
    * @param scope - the savepoint that the transaction has become
    * @param isolation - a string if the method has named an isolation level
@@ -92,14 +94,15 @@ export class StaleSaveChecks {
 }
 
 /**
- * Rejects a `save()` that would undo another session's change, in one transaction that a locked method has begun. The lock has made that
- * transaction a savepoint under READ COMMITTED, instead of REPEATABLE READ.
+ * Rejects a `save()` that would overwrite another session's change with an old value. One instance checks one transaction that a locked
+ * method has begun. The risk exists because that transaction runs as a savepoint under READ COMMITTED, instead of under REPEATABLE READ.
  */
 export class StaleSaveCheck {
   private readonly loads = new WeakMap<object, LoadedValues>();
   /**
-   * For each entity, the stretch of read-only statements (`ReadPeriod`) in which its query began. If that stretch lasts until the `save()`,
-   * this transaction can't have changed the row. Only entities that were loaded with all their columns are here.
+   * For each entity, the `ReadPeriod` in which it was loaded. A `ReadPeriod` lasts until the transaction's next write. So if the same
+   * period is still current at the `save()`, only another session can have changed the row. Entities that were loaded without some of their
+   * columns are not recorded.
    */
   private readonly loadedIn = new WeakMap<object, ReadPeriod>();
 
@@ -134,8 +137,9 @@ export class StaleSaveCheck {
    */
   checkUpdate(event: UpdateEvent): void {
     const [{ promises }, , entity] = event;
-    // `save()` has just reloaded the row. The update is checked only if this transaction has written nothing between the entity's load and
-    // that reload. That is decided now, because a later write, such as that of an audit subscriber, can't explain the reloaded values.
+    // `save()` has just reloaded the row. If this transaction has written anything since it loaded the entity, it may have changed the row
+    // itself, so the update is not checked. This is decided before the hooks finish, because their writes, such as an audit log, come after
+    // the reload and must not turn the check off.
     const period = this.periods.current;
     if (entity === undefined || this.loadedIn.get(entity) !== period) return;
     if (this.staleColumnsOf(event).length === 0) return;
@@ -159,7 +163,8 @@ export class StaleSaveCheck {
   private async rejectIfStale(event: UpdateEvent, period: ReadPeriod): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;
     const isCertain = await this.isCertain(period).catch(() => false);
-    // The columns are compared again, because parallel code may have changed the entity during the queries of `isCertain`.
+    // Looks again for columns that the save would reset to an old value. Parallel code may have changed the entity while `isCertain` was
+    // querying the database.
     const stale = this.staleColumnsOf(event);
     if (!isCertain || stale.length === 0) return;
     const { transaction } = this.link;
@@ -169,8 +174,9 @@ export class StaleSaveCheck {
   }
 
   /**
-   * Queries the database for what the statements don't show: the default isolation level, and functions or views that may write. This
-   * happens only for a suspect update, so that the check costs other calls no query.
+   * Confirms that a suspicious `save()` would really undo another session's change. This asks the database two things: whether its default
+   * isolation level keeps a snapshot, and whether the transaction's reads may have written through a function or view. Other saves never
+   * cause these queries.
    */
   private async isCertain(period: ReadPeriod): Promise<boolean> {
     const { link } = this;
@@ -182,7 +188,10 @@ export class StaleSaveCheck {
   }
 }
 
-/** The isolation level of transactions that name none. Undefined if the options don't say, and the database has not been queried yet. */
+/**
+ * Returns the data source's default isolation level, if it is known without a query: from the options, or from an earlier query. Otherwise
+ * returns undefined.
+ */
 function knownIsolationOf({ dataSource, defaultIsolation }: DataSourceRecord): unknown {
   return dataSource.options.isolationLevel ?? defaultIsolation;
 }
