@@ -80,8 +80,8 @@ export class FollowUps {
   }
 
   /**
-   * Stops tracking the `afterCommit()` callbacks that pass `isChosen` and whose transactions have ended. Returns how many were removed, by
-   * the name of their locked method.
+   * Gives up on the unfinished `afterCommit()` callbacks whose transactions have ended, so that nothing waits for them any more. `isChosen`
+   * selects the callbacks. Returns the number of removed callbacks for each locked method's name.
    */
   abandon(isChosen: (followUp: FollowUp) => boolean = always): ReadonlyMap<string, number> {
     const counts = new Map<string, number>();

@@ -26,8 +26,10 @@ export interface Frame {
   /** The transaction that this entry of the async context stands for, if any: see `ScopeFrame`. */
   transaction?: unknown;
   /**
-   * The state of the `lease.run()` around this code. If that run ends before the lease is released, the run's success decides whether its
-   * `afterCommit()` callbacks are called. Set only for a lease from `acquire()` or `lead()`, and not with `typeormLock()`.
+   * The outcome of the `lease.run()` that this code is inside. A lease can outlive many such runs. So if a run ends before the lease is
+   * released, its `afterCommit()` callbacks are called only if that run succeeded.
+   *
+   * Set only for a lease from `acquire()` or `lead()`, and not with `typeormLock()`.
    */
   readonly run?: { readonly hasFailed: boolean; readonly hasEnded: boolean };
   /** True while a strategy acquires or releases a lock: see {@link runAsStoreRequest}. */
@@ -48,29 +50,31 @@ export interface Wait {
   readonly atStore?: { readonly key: string; readonly askedAt: number; readonly waitTime: number };
 }
 
-/** A locked call, a transaction, or anything else that code can run inside: see `kind`. */
+/** Something that code can run inside, such as a locked call, a transaction or an HTTP request. These nest, and so form a tree. */
 export interface TreeNode {
   /**
-   * Tells nodes apart, because `instanceof` fails if the package is loaded twice. A `step` is one piece of a transaction's work, such as a
-   * query. A `request` is an HTTP request, and a `mark` is a `ManualTransactionNode`. Nodes that are over are replaced by small nodes of
-   * the kinds `ended call` and `ended`, so that their memory is freed.
+   * What this object stands for. It replaces `instanceof`, which fails if the package is loaded twice.
+   * - `call`, `transaction`, `request`: a locked call, a database transaction, an HTTP request.
+   * - `step`: one piece of a transaction's work, such as a query.
+   * - `mark`: a transaction that was begun with `startTransaction()` (`ManualTransactionNode`).
+   * - `ended call`, `ended`: a small placeholder for a finished call or other node, so that the original can be garbage collected.
    */
   readonly kind: 'call' | 'transaction' | 'step' | 'request' | 'mark' | 'ended call' | 'ended';
   /**
-   * Whether this call or transaction has ended for good. Un-awaited code that began inside it, such as a timer, then counts as outside it.
+   * Whether this locked call or transaction has ended for good. Code that it has left behind, such as a timer, is then treated as outside
+   * it.
    *
    * - A call is over once its work has ended and it begins to release its locks.
-   * - A transaction is over once it is committed. After a rollback, it is over only if it never had a lock (`Level.isForgotten`).
+   * - A transaction is over once it is committed, or is rolled back without ever having had a lock.
    *
-   * A call that has lost its lock is never over, and neither is a rolled-back transaction with locks. Their un-awaited code must still
-   * fail.
+   * Stays false after a lost lock, and after the rollback of a transaction with locks, because the code left behind must then fail.
    */
   readonly isOver: boolean;
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
   /**
-   * Set only for a locked call, and kept after it has ended. `label` is the name of the method. `followUps` is the application's list of
-   * unfinished `afterCommit()` callbacks.
+   * The name of the locked method. This field and `followUps`, the application's unfinished `afterCommit()` callbacks, are set only for a
+   * locked call. Both stay set after the call has ended.
    */
   readonly label?: string;
   readonly followUps?: FollowUps;
@@ -82,7 +86,7 @@ export interface TreeNode {
   runningSteps?: number;
 }
 
-/** The part of a locked call that the call tree needs. `LockedCall` implements it. */
+/** A locked call, as the code inside it sees it: its keys, and whether it still holds them. `LockedCall` implements this interface. */
 export interface CallNode extends TreeNode {
   readonly kind: 'call';
   /** The name of the locked method, for messages: `StockService.decrease`. */
@@ -95,8 +99,8 @@ export interface CallNode extends TreeNode {
   /** Whether the call's work has ended, or its lease was released by hand. An un-awaited nested call may still keep the locks held. */
   readonly isDone: boolean;
   /**
-   * Whether the code that emitted an event must not commit without this call. True if this call comes from a listener of that event, has a
-   * transaction, and needs a key that the emitting code holds.
+   * True if this call is made by an event listener, has a transaction, and needs a key that the emitting code holds. The listener probably
+   * writes the same data then, so the emitting code must not commit without the listener's writes.
    */
   readonly commitsWithSender?: boolean;
   /** Resolves when the call's work has ended. */
@@ -113,8 +117,8 @@ export interface Sender {
   /** The arguments of the event. */
   readonly event: readonly unknown[];
   /**
-   * Set while `emitAsync()` awaits its listeners. The listeners then count as a part of the emitting code. If the emitting code is itself a
-   * listener of an earlier event, `outer` is the code that emitted that earlier event.
+   * Set while `emitAsync()` awaits the listeners of this event. Their locked calls are then treated as ordinary nested calls of the
+   * emitting code. If this event was emitted by a listener of an earlier event, `outer` is the code that emitted the earlier event.
    */
   awaiting?: { readonly outer: Sender | undefined } | undefined;
 }
@@ -131,8 +135,8 @@ export function currentFrame(): Frame | undefined {
 }
 
 /**
- * Like {@link currentFrame}, but skips the calls and transactions that no longer count (`isOver`), and removes them from the async context.
- * Otherwise a locked method that schedules itself again with a timer would keep all its earlier runs in memory.
+ * Returns the chain of locked calls and transactions around the running code, after removing those that have ended for good (`isOver`).
+ * Without that removal, a locked method that schedules itself again with a timer would keep all its earlier runs in memory.
  */
 export function activeFrame(): Frame | undefined {
   const innermost = firstActiveFrame(frames.getStore());

@@ -38,7 +38,10 @@ export interface PendingCommit {
    * transaction could be stuck in a query that the library can't see, such as one on another connection.
    */
   readonly stalledFor?: number | undefined;
-  /** How a warning names the object that sends queries into a transaction of this ORM, such as "the manager of that transaction". */
+  /**
+   * Text for warnings. `handle` says what the application should send its queries through in this ORM, such as "the manager of that
+   * transaction".
+   */
   readonly wording?: { readonly handle: string };
 }
 
@@ -48,20 +51,20 @@ export interface HoldListener {
 }
 
 /**
- * The right of one call or transaction to one key. The key was either acquired from the store, or borrowed from an outer call or
- * transaction that has it already.
+ * One call's or transaction's use of a lock. The lock was either acquired from the store, or is reused from an outer call or transaction
+ * that has it already. The states are:
  *
- *     held ──► left: its owner is done, borrowers still run ──► ended: released, or the next nested call gets the key
+ *     held ──► left: the call is done, but its nested calls still use the lock ──► ended: released, or the next nested call gets the key
  */
 export class Hold implements TurnTaker {
   /**
-   * For a nested call with the option `limit` that reuses an outer lock: how many such calls may run at the same time. Undefined if this
-   * call must run alone.
+   * How many nested calls may reuse an outer call's lock at the same time, from this call's option `limit`. Undefined if this call must run
+   * alone.
    */
   turnLimit: number | undefined;
   /** The `holdAtMost` timers that end this call's right to the key: its own timer, and those of the outer calls whose lock it reuses. */
   timeLimits: readonly TimeLimit[];
-  /** The transaction that this lock protects. If that transaction's commit is under way, the release waits for the commit. */
+  /** The database transaction that relies on this lock. The lock is not released while that transaction is being committed. */
   transaction: PendingCommit | undefined;
   listener: HoldListener | undefined;
   /** Called if the call gives up this lock without having run its method, for example because it could not get another of its keys. */
@@ -69,8 +72,9 @@ export class Hold implements TurnTaker {
   /** The queue that makes nested calls which reuse this lock run one at a time. */
   turns: TurnQueue | undefined;
   /**
-   * The queue for exclusive calls that are two levels down. Nested calls with a `limit` reuse this lock in parallel. If they in turn make
-   * exclusive calls for the same key, this queue makes those calls run one at a time.
+   * Makes exclusive calls run one at a time when they are made inside parallel calls. For example, a method holds a key, and makes two
+   * nested calls for that key with `limit: 2`, which run in parallel. If each of the two calls an exclusive method for the key, those
+   * exclusive calls wait in this queue.
    */
   private upgrades: TurnQueue | undefined;
   /** The queue in which this nested call waits until parallel calls that reuse the same outer lock are done. */
@@ -81,7 +85,10 @@ export class Hold implements TurnTaker {
    */
   private turnOptions: TurnOptions | undefined;
   private borrowers: Set<Hold> | undefined;
-  /** The `Hold` that got the lock from the store: this object itself, or that of the outermost call or transaction whose lock it reuses. */
+  /**
+   * The original `Hold`, which got the lock from the store. For a nested call that reuses an outer lock, that is the outermost `Hold` of
+   * the lock. Otherwise it is this object itself.
+   */
   readonly first: Hold;
   private isLeft = false;
   private isUsed = false;
@@ -107,8 +114,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Whether the lock is a database transaction that ends when this call releases the lock, as with `typeormLock()`. False if the lock has
-   * joined an outer transaction (`isForeign`), which ends later.
+   * Whether releasing this lock must also end a database transaction, because `typeormLock()` has begun one to take the lock in. False if
+   * the lock was taken in an outer transaction (`isForeign`), which ends later.
    */
   get ownsTransaction(): boolean {
     const { transaction } = this.granted.lease;
@@ -157,8 +164,9 @@ export class Hold implements TurnTaker {
       return loan;
     }
     // Decides whether the nested call may run in parallel with other calls that reuse this lock:
-    // - If the lock is exclusive, nested calls with a `limit` may run together.
-    // - If a transaction holds the lock with a `limit`, its calls run one at a time, because the store counts them as one holder.
+    // - If this lock is exclusive, nested calls with the option `limit` may run together, up to their limit.
+    // - If a transaction holds this lock with a `limit`, the transaction's calls run one at a time. The store has given the whole
+    //   transaction only one of the `limit` places.
     loan.turnLimit = isShared ? undefined : limit;
     if (loan.turnLimit !== undefined) loan.turns = this.upgrades ??= new TurnQueue();
     loan.queueAt(this.turns, turnOptions);
@@ -206,8 +214,8 @@ export class Hold implements TurnTaker {
   }
 
   /**
-   * Gives up the key even if nested calls that use it are still running. Only commits that are under way are awaited, so that the next
-   * holder reads their writes.
+   * Gives up the key by force, even if nested calls are still using it. If a transaction that relies on the key is being committed, this
+   * waits for the commit first, so that the key's next holder reads those writes.
    */
   end(): Promise<void> {
     const commits: Promise<void>[] = [];
@@ -248,8 +256,8 @@ export class Hold implements TurnTaker {
 
   private async returnToLender(lender: Hold): Promise<void> {
     lender.borrowers?.delete(this);
-    // If the outer call has finished before its nested calls, the last nested call releases the outer call's lock. That happens in a later
-    // microtask, because a long chain of un-awaited calls would otherwise overflow the stack.
+    // An outer call can finish while un-awaited nested calls still use its lock. The last nested call to finish then releases the lock. It
+    // does so in a later microtask, because a long chain of such calls would otherwise overflow the stack.
     if (lender.isLeft) await Promise.resolve().then(() => lender.leave());
     this.notifyEnded();
   }

@@ -36,13 +36,16 @@ export interface SharedKey {
   readonly requestQueue: TurnQueue;
   /** The lock that the calls share. It is released when its last user is done, which is either a call or the transaction. */
   hold: Hold | undefined;
-  /** Set once the transaction keeps the key until its end. Resolves when the transaction is ready for queries that rely on the lock. */
+  /**
+   * Set once the transaction has taken over the lock, to release it only after the commit or rollback. Queries that rely on the lock await
+   * this promise, which covers the check whether the transaction has read outdated rows.
+   */
   keeping: Promise<void> | undefined;
 }
 
 /**
- * Maps a transaction of `startTransaction()` to the object that tracks its keys. A call that gets the transaction's query runner as an
- * argument may not find that object in its own async context.
+ * For each transaction begun with `startTransaction()`, the object that tracks its locks. A locked call normally finds that object in its
+ * async context. This map is for a call that only gets the transaction's query runner as an argument.
  */
 const nodesWithKeys = processGlobal('marks', () => new WeakMap<TransactionScope, ManualTransactionNode>());
 
@@ -52,8 +55,8 @@ const keptHolds = processGlobal('kept-by-hand', () => new Set<Hold>());
 export class ManualTransactionNode implements TreeNode {
   readonly kind = 'mark';
   /**
-   * True from the `startTransaction()` call until the next microtask. If another transaction begins in that time, as in a loop,
-   * `enterManualTransaction` treats the two as parallel, and not as nested.
+   * True from the `startTransaction()` call until the next microtask. A second transaction that begins so soon, as in a loop, runs beside
+   * this transaction, and must not be treated as nested in it.
    */
   isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
@@ -86,8 +89,8 @@ export class ManualTransactionNode implements TreeNode {
   }
 
   /**
-   * If the given lock is one that the calls in this transaction share, returns the state of its key. That includes a shared lock which a
-   * call got through an outer call. Otherwise returns undefined.
+   * All locked calls inside this transaction share one lock per key. If the given lock is such a lock, this returns the record of its key,
+   * even if the call got the lock through an outer call. Otherwise returns undefined.
    */
   lenderOf({ granted }: Hold): SharedKey | undefined {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
@@ -95,8 +98,11 @@ export class ManualTransactionNode implements TreeNode {
   }
 
   /**
-   * Called when a locked call sends a query through this transaction. Makes the transaction keep the call's key until the transaction ends.
-   * Resolves when the query may run. Returns undefined if the call's lock is not one that the calls in this transaction share.
+   * Makes this transaction keep a call's lock until the commit or rollback. Called when a locked call sends a query through the
+   * transaction.
+   *
+   * Returns a promise that resolves when the query may run. Returns undefined if the lock can't be kept, because it was not acquired for
+   * sharing among this transaction's calls.
    */
   keep(call: CallNode, loan: Hold, failsWithIt: boolean): Promise<void> | undefined {
     const { transaction } = this;
@@ -105,8 +111,8 @@ export class ManualTransactionNode implements TreeNode {
     if (shared === undefined || hold === undefined) return undefined;
     const { key } = hold.granted;
     transaction.expectLock(call, key);
-    // Rolls the transaction back if the lock is lost. The same happens when the call exceeds `holdAtMost`, because the key must then be
-    // freed even if the method hangs.
+    // Rolls the transaction back if the lock is lost, or if the call exceeds `holdAtMost`. In the second case, the method may hang, and its
+    // open transaction would keep the lock forever.
     if (failsWithIt) transaction.onEnd(transaction.dependOn(() => loan.signals));
     if (shared.keeping !== undefined || hold.isLost || !transaction.isOpen)
       return shared.keeping ?? Promise.resolve();

@@ -52,9 +52,9 @@ export interface NestedKeyRequest {
   readonly ignoresLoss: boolean;
   /** The async context of the code that made the call, which shows the locked calls and transactions around it. */
   readonly frame: Frame | undefined;
-  /** Set if the lock is requested on behalf of this transaction around the call, which will keep the lock until it ends. */
+  /** The outer transaction that will take over the requested lock, and keep it until the commit or rollback. Absent if there is none. */
   readonly requestedBy?: TransactionScope;
-  /** Is told whether the release failed, if a transaction keeps the lock after the call has ended. */
+  /** Is notified of the lock's release and of its failure, if the release happens only when an outer transaction ends. */
   readonly releaseListener: HoldListener;
   acquireFromStore(): Promise<GrantedLock>;
 }
@@ -84,11 +84,12 @@ function isLender(node: TreeNode): node is Lender {
 }
 
 /**
- * Gets a key for a nested call. Reuses the lock of the nearest outer call that holds the key, or else acquires the key from the store. The
- * call may still have to wait for parallel calls that reuse the same lock (`Hold.takeTurn`).
+ * Gets the lock for a call that is inside another locked call or a transaction. If an outer call holds the key, its lock is reused.
+ * Otherwise the key is acquired from the store. Afterwards the call may still have to wait for parallel calls that reuse the same lock
+ * (`Hold.takeTurn`).
  *
- * Inside an open transaction, the lock lasts until the transaction ends, because the next holder must read what was written. The exception
- * is a new lock with `limit` or `shared` in a transaction that the application has begun itself.
+ * Inside an open transaction, the lock lasts until the transaction ends, because the next holder must read what was written. A new lock
+ * with `limit` or `shared` lasts that long only if a locked call has begun the transaction.
  */
 export async function acquireNested(
   innermost: Frame | undefined,
@@ -106,14 +107,16 @@ export async function acquireNested(
         acquireForManualNode(shared, outer, request, owner),
       );
   }
-  // No outer call or transaction holds the key or has to keep it, so the call gets a lock of its own from the store. That includes calls
-  // with `limit` or `shared`.
+  // There is no outer lock to reuse, and no transaction has to keep the lock until its commit. So the call gets a lock of its own from the
+  // store, even with `limit` or `shared`.
   return new Hold(await request.acquireFromStore(), owner);
 }
 
 /**
- * Lets a nested call reuse a lock that an outer call or a transaction already holds. If a transaction holds the lock, this function also
- * enforces `holdAtLeast`. If an outer locked call holds it, the nested call's `holdAtLeast` is ignored.
+ * Lets a nested call reuse a lock that an outer call or a transaction already holds.
+ *
+ * The store never sees such a call, so it can't enforce the call's `holdAtLeast`. This function enforces that option if a transaction holds
+ * the lock, and ignores the option if an outer locked call does.
  */
 function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }: NestedKeyRequest): Hold {
   if (turn.isHeldByCaller) return lender.lendTo(owner, limit, call.isReleasedByCaller ? undefined : turn);
@@ -131,8 +134,9 @@ function shouldKeep(transaction: TransactionScope, request: NestedKeyRequest): b
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(request.strategy)?.get(request.turn.key)?.hold !== undefined)
     return true;
-  // If an outer locked call holds the key, the transaction keeps it only to shut out other nested calls until the commit. A nested
-  // `acquire()`, or a call with a `limit`, doesn't shut them out anyway, so the key is not kept for those.
+  // An outer locked call already holds the key, so other processes are shut out. The transaction would keep the key only to make parallel
+  // nested calls wait for its commit. That is needless for `acquire()` and for a call with `limit`, because both let other nested calls run
+  // beside them.
   if (request.turn.isHeldByCaller && (request.call.isReleasedByCaller || request.limit !== undefined))
     return false;
   return request.limit === undefined || transaction.begunBy === 'lock';
@@ -153,8 +157,9 @@ async function acquireThroughTransaction(
   if (!turn.isHeldByCaller && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, request);
   const requester: TurnTaker = { turnLimit: undefined, users: () => [call] };
-  // Normally only one call in a transaction requests the key from the store, and the others reuse its lock. With `typeormLock()`, each call
-  // sends its own request, because that lock ends if the savepoint of the call that took it is rolled back.
+  // Normally only one call in a transaction requests the key from the store, and the other calls reuse its lock. With `typeormLock()`, each
+  // call sends its own request. There, the database drops a lock when the call that took it rolls back to its savepoint, so other calls
+  // can't rely on that lock.
   const isOnlyRequester = turn.isHeldByCaller || strategy.locksInTransaction !== true;
   if (isOnlyRequester && !kept.requestQueue.tryEnter(requester))
     await kept.requestQueue.enter(requester, turn, () => []);
@@ -185,8 +190,8 @@ async function acquireAndKeep(
     if (inDatabase === undefined) await hold.takeTurn();
     const hadOtherHolder =
       !request.turn.isHeldByCaller || (hold.lender?.turns?.passedAt ?? 0) > transaction.begunAt;
-    // `noteNewLock` checks whether the transaction may have read rows that another holder has changed since. That is skipped if a test has
-    // replaced the strategy: there is no holder on another connection then, and the test may run all its calls in one transaction.
+    // The lock's previous holder may have changed rows that this transaction has already read, and `noteNewLock` checks for that. The check
+    // is skipped with a test's strategy, because a test has no holder on another connection, and may run all its calls in one transaction.
     if (transaction.isOpen && hadOtherHolder && !kept.wasAcquired && request.strategy.isOfTest !== true)
       await transaction.noteNewLock(request.turn.label, request.turn.key);
     kept.wasAcquired = true;
@@ -194,8 +199,8 @@ async function acquireAndKeep(
     await hold.leave();
     throw error;
   }
-  // `typeormLock()` locks inside the transaction, so the database keeps the lock until the transaction ends, and the library needn't. The
-  // library only has to make the transaction's calls for this key run one at a time.
+  // `typeormLock()` locks inside the database transaction, so the database itself keeps the lock until the commit or rollback. But the
+  // database doesn't keep apart calls of the same transaction, so those wait for each other in an in-memory queue.
   if (inDatabase?.isForeign === true) hold.queueAt(kept.turns, request.turn);
   if (inDatabase !== undefined || !transaction.isOpen) return hold;
   kept.hold = hold;
@@ -205,16 +210,17 @@ async function acquireAndKeep(
   const manualNode =
     manualNodeOf(transaction) ??
     manualNodesAround(request.frame).find((each) => each.transaction === transaction);
-  // If the transaction was begun with `startTransaction()`, offers this lock to the later calls in it. A lock that belongs to an outer
-  // locked call is not offered, because that call still uses it.
+  // In a transaction begun with `startTransaction()`, lets later calls reuse this lock, so that they don't wait for their own transaction.
+  // This is skipped if the lock belongs to an outer locked call, which is still using it.
   if (!request.turn.isHeldByCaller) manualNode?.shareKeptHold(hold);
   return lend(hold, owner, request);
 }
 
 /**
- * Whether a call must share its lock with the other calls inside a transaction of `startTransaction()`. Such a transaction may keep the
- * lock until its end, and the other calls would otherwise wait for their own transaction. A lock of `typeormLock()` is never shared in this
- * way, because it has its own connection.
+ * Whether a call inside a transaction of `startTransaction()` must share one lock with the transaction's other calls for the key. The
+ * transaction may keep a lock until its commit. Without sharing, a second call for the key would wait for its own transaction.
+ *
+ * Always false with `typeormLock()`, which takes the lock on a connection of its own.
  */
 function shouldShare(
   manualNode: ManualTransactionNode,
@@ -279,10 +285,10 @@ async function acquireForManualNode(
 }
 
 /**
- * Acquires a key for a transaction: reuses a lock of the calls and transactions around it, or else asks the store.
+ * Acquires a key that a transaction will keep until it ends. Reuses the lock of an outer call or transaction, or else asks the store.
  *
- * If the transaction was begun with `startTransaction()`, the lock is shared with all its other calls. That holds even if the requesting
- * call is outside the transaction's async context, and only got the query runner as an argument.
+ * In a transaction begun with `startTransaction()`, all calls for the key share that lock. That includes a call which only got the
+ * transaction's query runner as an argument.
  */
 function acquireFromOuterFrames(
   { transaction, outer }: ScopeFrame,
@@ -306,8 +312,8 @@ interface KeptLock {
    */
   hold: Hold | undefined;
   /**
-   * Whether a call in this transaction has already got the key. Only the first such call checks whether the transaction may have read
-   * outdated rows before it had the lock (`noteNewLock`).
+   * Whether this transaction has had the lock before. The check whether the transaction has read outdated rows (`noteNewLock`) runs only
+   * the first time that it gets the lock.
    */
   wasAcquired: boolean;
 }
@@ -317,7 +323,7 @@ const keptLocks = processGlobal(
   () => new WeakMap<TransactionScope, Map<LockStrategy, Map<string, KeptLock>>>(),
 );
 
-/** Whether a transaction keeps a key until its end, or a call inside the transaction has requested the key for it. */
+/** Whether a transaction holds the lock on a key until its commit or rollback, or has requested the lock in order to do so. */
 export function isKeptBy(transaction: TransactionScope, strategy: LockStrategy, key: string): boolean {
   if (keptLocks.get(transaction)?.get(strategy)?.has(key) === true) return true;
   return manualNodeOf(transaction)?.sharedKey(strategy, key).keeping !== undefined;

@@ -26,8 +26,8 @@ export interface TransactionScope extends PendingCommit {
   readonly hasEnded: boolean;
   end(isCommitted: boolean): Promise<void>;
   /**
-   * Whether one of the values, such as a call's arguments, is a `tx` or entity manager of this transaction. Undefined if the library itself
-   * routes queries into this transaction, so that a call needs no such argument.
+   * Whether this transaction's `tx` or entity manager is among the values, such as a method's arguments. Returns undefined if the question
+   * doesn't apply, because the library routes queries into this transaction without such an argument.
    */
   isAmong(values: readonly unknown[]): boolean | undefined;
   /** Called when a call inside the transaction is about to request a lock. */
@@ -40,8 +40,8 @@ export interface TransactionScope extends PendingCommit {
    */
   adviceSince(time: number): string | undefined;
   /**
-   * Checks whether the transaction may be working with outdated rows. Called when a call inside the transaction has just got a lock. The
-   * lock's previous holder may have changed rows that the transaction had already read.
+   * Called when a call inside the transaction has just got a lock. Checks whether the transaction may have read rows before it had the
+   * lock, because the lock's previous holder may have changed those rows since.
    */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /**
@@ -53,23 +53,27 @@ export interface TransactionScope extends PendingCommit {
   dependOn(signals: () => readonly AbortSignal[]): () => void;
   /** Runs `cleanUp` after the commit or rollback. With TypeORM on PostgreSQL, MySQL and MariaDB, it runs before the ROLLBACK is sent. */
   onEnd(cleanUp: () => void): void;
-  /** Makes the transaction's commit wait until the nested locked calls around the running code have ended. */
+  /**
+   * Called from a nested locked call inside this transaction. Delays the commit until that call, and the locked calls around it within the
+   * transaction, have ended.
+   */
   waitForRunningCalls(): void;
   /**
-   * Rolls the transaction back at once, although its code is still running. Does nothing once the commit is under way. If the library only
-   * observes the ORM's transactions, it can't roll back, and just treats the transaction as rolled back.
+   * Rolls the transaction back at once, although its code is still running. Does nothing once the commit is under way. With some ORMs, the
+   * library can watch a transaction but can't end it. It then only marks the transaction as rolled back.
    */
   fail(cause: Error): void;
   /**
-   * Resolves after the transaction has ended, to whether a call's writes were stored. `node` is the part of the transaction in which the
-   * writes were made, such as a savepoint.
+   * Waits until the transaction has ended, and resolves to whether a call's writes were stored or rolled back.
+   *
+   * @param node - where the writes were made: the transaction itself, or one of its savepoints
    */
   outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome>;
 }
 
 /**
- * Whether a call's writes were stored in the database, or undone. `doubt` means that the transaction was committed, but these writes may
- * have been undone anyway. Its value is the reason, as text.
+ * Whether a call's writes were stored in the database, or were rolled back. `{ doubt }` means that the library can't tell: the transaction
+ * was committed, but a savepoint with these writes may have been rolled back. The text of `doubt` says why.
  */
 export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
 
@@ -79,10 +83,7 @@ export type Outcome = 'stored' | 'undone' | { readonly doubt: string };
  */
 export interface ScopeFrame extends Frame {
   readonly transaction: TransactionScope;
-  /**
-   * True if this is where the transaction begins in the async context, so that all code further out is outside the transaction. False for a
-   * savepoint inside it.
-   */
+  /** True if this object stands for the beginning of the transaction. False if it stands for a savepoint inside the transaction. */
   readonly isEntry: boolean;
 }
 

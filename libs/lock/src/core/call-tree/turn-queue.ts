@@ -38,7 +38,7 @@ export class TurnQueue {
   wanted = 0;
   private readonly mutex = new FifoMutex();
   private readonly takers = new Set<TurnTaker>();
-  /** When a nested call last finished with the key and left this queue, by `performance.now()`. */
+  /** When a nested call last finished using the key, by `performance.now()`. Waiting calls take that as a sign that the queue is moving. */
   passedAt = 0;
 
   tryEnter(taker: TurnTaker): boolean {

@@ -2,8 +2,8 @@
 import { nodesOf, type Frame, type TreeNode, type Wait } from './frames.js';
 
 /**
- * If a nested call waits for a parallel call or savepoint under the same caller, it fails once that other work has made no progress for
- * this long.
+ * The time after which work without progress, such as a new query, is assumed to be stuck. A nested call that waits for such work, for
+ * example for a parallel call with the same key, then fails.
  */
 export const MAX_STANDSTILL_MS = 30_000;
 
@@ -33,10 +33,10 @@ export function isInCycle(wait: Wait): boolean {
 }
 
 /**
- * Records that the code inside these calls and transactions has made progress, so that calls which wait for them don't give up. Returns the
- * current time.
+ * Records that the code inside the given locked calls and transactions has just made progress. Calls that wait for them give up only after
+ * a long time without progress. Returns the current time.
  *
- * @param steps - 1 when a step such as a query begins, and -1 when it ends
+ * @param steps - the change in the number of running operations: 1 when a query begins, for example, and -1 when it ends
  */
 export function noteProgress(nodes: readonly TreeNode[], steps = 0): number {
   const now = performance.now();

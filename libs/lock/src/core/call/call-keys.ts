@@ -86,7 +86,10 @@ export function keysToTake(
   return [...distinct.values()].sort((one, other) => (one.key < other.key ? -1 : 1));
 }
 
-/** Whether the strategy locks one of the application's table rows for this key. Then `stock:7` and `stock:07` may be the same lock. */
+/**
+ * Whether the strategy locks this key by locking one of the application's table rows, as `typeormLock()` can. Two spellings that find the
+ * same row, such as `stock:7` and `stock:07`, are then the same lock.
+ */
 export function namesRowIn({ locksInTransaction, resources = [] }: LockStrategy, key: string): boolean {
   return locksInTransaction === true && resources.includes(resourceOf(key));
 }

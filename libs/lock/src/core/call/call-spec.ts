@@ -23,9 +23,13 @@ export interface CallSpec {
   readonly isStream?: boolean;
   /** Present for a method with `batch`, whose call may share a run with other calls. */
   readonly batch?: BatchPart;
-  /** Set if the method is an event handler, which has no caller that would try again if it gets no lock. */
+  /**
+   * Where the event comes from, if the locked method is an event handler. Nobody retries a failed event, so such a call may wait longer.
+   */
   readonly eventSource?: EventSource | undefined;
-  /** Present while an event handler's call waits by the rules for events: see `EventWaits`. */
+  /**
+   * The state of an event handler's wait for its locks, which can last minutes and include retries (`EventWaits`). Absent for other calls.
+   */
   readonly wait?: EventWait;
   /** Whether the method has `@ExclusiveJob` or a schedule. Undefined unless the method has `whenBusy: 'skip'`. */
   readonly isJob?: boolean | undefined;
@@ -34,8 +38,8 @@ export interface CallSpec {
    */
   readonly hasFixedJobKeys?: boolean;
   /**
-   * Present when a scheduled job runs a scheduled time that this server has taken, so that no other server will. Resolves to whether the
-   * call retries after this error.
+   * Decides whether a scheduled job requests its lock again after the given error. Present only if this server has reserved the job's
+   * current run. The other servers skip that run, so it would be lost without a retry.
    */
   readonly retriesAfter?: ((refusal: unknown) => Promise<boolean>) | undefined;
 }
@@ -84,9 +88,9 @@ export interface KeyRequest {
   readonly event: LockEvent;
   readonly request: LockRequest;
   readonly strategy: LockStrategy;
-  /** The id of the trace that the call belongs to, if the instrumentation provides one. */
+  /** The id of the call's distributed trace, if the application's `LockInstrumentation` provides one. */
   readonly trace: string | undefined;
-  /** Present if the call is an event handler's, and waits for this lock by the rules of `EventWaits`. */
+  /** Present for an event handler, which may wait minutes for this lock and retry (`EventWaits`). Has the state of that wait. */
   readonly wait?: EventWait;
   /** Present if the call prefetches its keys. The request then goes to this object instead of the strategy: see `key-prefetch.ts`. */
   readonly prefetch?: { acquire(strategy: LockStrategy, request: LockRequest): Promise<StrategyLease> };

@@ -26,8 +26,8 @@ export interface HoldingCall extends CallNode {
   readonly signal: AbortSignal;
   readonly isLost: boolean;
   /**
-   * The call's position in the queue for a pooled connection, taken before the call waited for its locks. The value is opaque to everything
-   * but the data layer that created it.
+   * The call's place in the queue for a pooled database connection. It is reserved before the call waits for its locks, so that the call
+   * doesn't go to the back of that queue afterwards. Only the ORM integration that created the value can read it.
    */
   readonly placeInPool?: object | undefined;
   /** How long the call waited for a pooled connection. Set only by a data layer that can measure this wait separately from the BEGIN. */

@@ -40,7 +40,10 @@ export class Lease implements AsyncDisposable {
     return this.call.key;
   }
 
-  /** The fencing token of the first key: rises with every holder. Undefined where the strategy has none. */
+  /**
+   * The fencing token of the first key: a number that rises with each new holder of the lock, so that a database can reject the writes of
+   * an outdated holder. Undefined if the strategy has no tokens.
+   */
   get token(): number | undefined {
     return this.call.holdOf(this.key)?.granted.lease.token;
   }
@@ -63,7 +66,7 @@ export class Lease implements AsyncDisposable {
     return this.call.signalOfLease ?? this.call.signal;
   }
 
-  /** Milliseconds until the lock expires unless it is renewed. 0 once it is lost or released, and where there is no lock. */
+  /** Milliseconds until the lock expires unless it is renewed. 0 after a loss or a release, and if the method runs without its lock. */
   get remaining(): number {
     if (this.call.holds.length === 0 || this.isReleased || this.isLost) return 0;
     return Math.min(
@@ -72,7 +75,7 @@ export class Lease implements AsyncDisposable {
     );
   }
 
-  /** Whether this lease was released, or the lock that it borrows from an outer lease. */
+  /** Whether this lease was released. A nested lease that reuses an outer lock is also released when that outer lock is. */
   get isReleased(): boolean {
     return !this.call.isHolding;
   }
@@ -120,12 +123,15 @@ export class Lease implements AsyncDisposable {
   }
 
   /**
-   * Releases the lock. Does nothing the second time. If nested calls still run that take the same lock, the last of them
-   * releases it. If the lock is a transaction, its commit waits for them instead. An exclusive lock that was taken inside a
-   * transactional call or a `transaction()` callback lasts until that transaction ends.
+   * Releases the lock. A second call does nothing.
    *
-   * @throws only if the lock is a transaction that could not be committed although its work succeeded, or a subscriber has thrown
-   *   after that commit.
+   * The lock can last longer in two cases:
+   * - Nested calls for the same key are still running. The last of them releases the lock. With `typeormLock()`, which locks inside a
+   *   database transaction, the commit waits for those calls instead.
+   * - The lock is exclusive, and was taken inside a transactional call or a `transaction()` callback. It lasts until that transaction ends.
+   *
+   * @throws only if the lock has its own transaction, as with `typeormLock()`: the commit failed although the work succeeded, or an ORM
+   *   subscriber threw after the commit.
    */
   release(): Promise<void> {
     return this.call.release();

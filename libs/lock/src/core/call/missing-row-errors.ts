@@ -8,7 +8,9 @@ import { LogThrottle } from '../../utils/log-throttle.js';
 
 /** What a strategy adds to its `LockTargetNotFoundError`. */
 export interface MissingRow {
-  /** Creates the application's error from the resource's option `notFound`. Returns undefined if that option is not set. */
+  /**
+   * Creates the application's own error for a missing table row, from the option `notFound`. Returns undefined if that option is not set.
+   */
   ownError(): Error | undefined;
   /** A warning to log if the key's value can't be stored in its column at all. The name of the method is put in front of this text. */
   readonly warning?: string;

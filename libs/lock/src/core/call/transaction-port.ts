@@ -35,11 +35,11 @@ export interface Coordinator {
    */
   isGivenTransaction(call: CallSpec): boolean;
   /**
-   * Runs `start` inside the transaction that the call was given as an argument, such as a `tx` or entity manager. Without such an argument,
-   * `start` runs in the current context. Never begins a transaction.
+   * Lets a locked call join a transaction that it got as an argument, such as a `tx` or entity manager: runs `start` inside that
+   * transaction. Without such an argument, this just runs `start`. It never begins a transaction.
    *
-   * @param isTransactional - whether the call wants a transaction. If the manager is only a property of an argument, as in `addItem({
-   *   manager }, id)`, only a call that wants a transaction joins it.
+   * @param isTransactional - tells whether the call wants a transaction. Only such a call also joins a manager that is a property of an
+   *   argument, as in `addItem({ manager }, id)`.
    */
   place<T>(
     call: CallSpec,
@@ -59,52 +59,56 @@ export interface Coordinator {
 
 /** Hooks through which the adapter of an ORM prepares its transaction for the locked method that runs in it. */
 export interface MethodHooks {
-  /**
-   * Called just before the locked method runs, once the call has written its fencing tokens, and no longer waits for parallel nested calls
-   * with the same key.
-   */
+  /** Called just before the locked method runs. By then the transaction is ready, and the call has finished all waiting for its locks. */
   beforeMethod?(): Promise<void> | undefined;
 }
 
 /** Runs, commits and rolls back the transactions of one locked call. */
 export interface CallTransactions {
   /**
-   * Runs the work of a call with `transaction: true`. First begins or joins a transaction, and writes each lock's fencing token, the number
-   * by which the database rejects an outdated holder. Commits the transaction if this call began it.
+   * Runs the work of a call with `transaction: true`, in a new transaction or in an outer one. A new transaction is committed afterwards.
+   *
+   * Before the work, each lock's fencing token is written. That number rises with each holder, so the database can reject an outdated
+   * holder.
    */
   runFenced<T>(work: (layer?: MethodHooks) => Promise<T>): Promise<T>;
-  /** For a lock that is a transaction, as with `typeormLock()`: runs work in that transaction. Call it inside `lease.transaction.run()`. */
+  /** Runs work in the database transaction in which a lock was taken, as with `typeormLock()`. Call it inside `lease.transaction.run()`. */
   runInLock<T>(hold: Hold, work: () => Promise<T>): Promise<T>;
-  /** The hooks of the transaction that one of the call's locks has begun or joined, as with `typeormLock()`. */
+  /**
+   * The ORM's hooks that prepare a transaction for the locked method. Set if a lock was taken inside a transaction, as by `typeormLock()`.
+   */
   readonly hooks: MethodHooks | undefined;
   /**
-   * Called when a nested call has finished waiting for parallel calls with the same key. If the call fails later, only the writes from this
-   * point on are undone, and not those that the other calls made while this call waited.
+   * Moves the point to which a nested call rolls back if it fails. Called when the call has finished waiting for parallel calls with the
+   * same key. Those calls have written in the same transaction meanwhile, and their writes must not be undone.
    */
   noteTurns(): Promise<void> | undefined;
   /**
-   * Waits for the un-awaited work in the database transaction that the call's lock was taken in, as with `typeormLock()`. If the call has
-   * several such transactions, only the first is awaited.
+   * For `typeormLock()`, which locks inside a database transaction: waits for the work that was started in that transaction and not
+   * awaited. If the call's locks are in several transactions, this waits only for the first transaction.
    */
   settle(): Promise<void> | undefined;
   /** Called when the locked method has thrown. Waits for the un-awaited queries that would be rejected after the rollback. */
   beforeRollback(): Promise<unknown> | undefined;
-  /** For locks that are transactions, as with `typeormLock()`: commits the transaction of each given lock, in the given order. */
+  /** Commits the database transactions in which the given locks were taken, as with `typeormLock()`, in the order of the list. */
   commit(holds: readonly Hold[]): Promise<void>;
   /**
-   * Cleans up after a custom strategy that locks inside a database transaction. Called when that transaction has ended. If it was not
-   * committed, this releases the locks that nested calls took inside it. `typeormLock()` does that itself.
+   * Called when the database transaction in which a custom strategy took its lock has ended. After a rollback, this releases the locks that
+   * nested calls took inside that transaction. `typeormLock()` doesn't need this, because it releases those locks itself.
    */
   end(): Promise<void> | undefined;
   /** Whether the call's work has sent a write that would be rolled back if the call failed. */
   readonly hasWritten: boolean;
   /**
-   * Finds out whether a call's writes were rolled back although the call itself did not roll back. Resolves to `inside` if savepoints
-   * inside the call have undone all its writes, and to `around` if an outer transaction undoes them. Use it after the call has committed,
-   * or has released its savepoint.
+   * Finds out whether some other rollback has undone the writes of a call that did not roll back itself. Resolves to:
+   * - `inside` if savepoints inside the call have undone all its writes,
+   * - `around` if an outer transaction undoes the writes,
+   * - undefined otherwise.
+   *
+   * Use it after the call has committed, or has released its savepoint.
    */
   otherRollback(): Promise<'inside' | 'around' | undefined>;
-  /** If the call's lock is a transaction and that transaction has failed: the error that made it fail. */
+  /** With `typeormLock()`, which locks inside a database transaction: the error that made that transaction fail, if it has failed. */
   readonly failure: Error | undefined;
   /**
    * Returns the error that the call rejects with. If a lost lock has certainly rolled back all the call's work, the `LockLostError` says so
@@ -119,8 +123,8 @@ export function dataSourceOf({ transaction }: ResolvedLockOptions): string | und
 }
 
 /**
- * Whether a call sets `transaction: false` without being forced to. Only one case forces it: the module's defaults ask for a transaction,
- * and the call has `whenUnavailable: 'run'`, which can't be combined with a transaction.
+ * Whether a call has the option `transaction: false` although it could leave the option out. The option is needed in only one case: the
+ * call has `whenUnavailable: 'run'`, which allows no transaction, and must override a module default that asks for one.
  */
 export function isNeedlessOptOut(options: LockOptions, defaults: ApplicationDefaults | undefined): boolean {
   const mayRunUnlocked = (options.whenUnavailable ?? defaults?.whenUnavailable) === 'run';

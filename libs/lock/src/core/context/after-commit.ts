@@ -44,8 +44,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const delays: Promise<Outcome>[] = [];
   const owners = new Map<FollowUps, string>();
   /**
-   * `pending` lists the calls and transactions around `afterCommit()`, the innermost first. Only this many of them must succeed for the
-   * callback to run: those up to the outermost transaction. If a call further out fails, the writes stay committed.
+   * How many entries of `pending`, from its start, must succeed for the `afterCommit()` callback to run. `pending` lists the surrounding
+   * locked calls and transactions, the innermost first. Calls outside the outermost transaction don't have to succeed, because their
+   * failure can't undo its commit.
    */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
@@ -57,9 +58,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
       deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isManualNode(node)) {
-      // A transaction of `startTransaction()` is open in this async context, but a locked call inside it may not be using it. So for a
-      // callback from a locked call, the transaction counts only if it has a lock, as it does once the call has sent a query through it.
-      // Otherwise the call's own success decides whether the callback runs.
+      // Decides whether the `afterCommit()` callback depends on this transaction of `startTransaction()`. A locked call inside the
+      // transaction may never have used it. Once such a call sends a query through the transaction, `hasLocks` is true. Until then, a
+      // callback from that call depends only on the call's own success.
       const isOwn = pending.length === 0 || node.transaction.hasLocks;
       if (
         deciding === undefined &&
@@ -68,15 +69,16 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
         !node.transaction.isOfTest
       ) {
         const outcome = node.transaction.outcomeOf(node, holder);
-        // A transaction of `startTransaction()` can leak into this async context from another branch of a `Promise.all`. If that is
-        // possible (not `isCertain`), the callback waits for the transaction's end, but a rollback doesn't cancel the callback.
+        // A transaction of `startTransaction()` may belong to another branch of a `Promise.all`, and have only leaked into this async
+        // context. `isCertain` rules that out. Without it, the `afterCommit()` callback waits for the transaction's end, but runs even
+        // after a rollback.
         if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
         else delays.push(outcome);
       }
     } else if (isCall(node)) {
       const isOuterRun = run?.hasEnded === false && pending.at(0)?.call === node;
-      // The callback normally waits for all locked calls around it. An outer lease from `lead()` or `acquire()` is skipped, because it may
-      // be held for days.
+      // An `afterCommit()` callback normally waits for all locked calls around it. It doesn't wait for an outer lease from `lead()` or
+      // `acquire()`, because such a lease may be held for days.
       if (!node.isReleasedByCaller || pending.length === 0 || isOuterRun)
         pending.push({
           outcome: node
@@ -95,8 +97,8 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const followUp = new FollowUp(owners, () => decisive.every(({ hasEnded }) => hasEnded()));
   try {
     if (pending.length > 0) {
-      // After a rollback, the callback stops being tracked at once. The outer calls may run for a long time, and the shutdown should not
-      // wait for a callback that will never run.
+      // Learns early of a rollback, without waiting for the outer locked calls, which may run for a long time. The `afterCommit()` callback
+      // will never run after a rollback, so it is taken off the list of work that a shutdown waits for.
       void outcomesOf(decisive).then(
         (early) => {
           if (early.includes('undone')) followUp.end();

@@ -12,7 +12,10 @@ export interface PlacedCall {
    * that code's transaction by itself.
    */
   readonly isEvent: boolean;
-  /** `place` sets this flag if the call is inside a transaction whose commit or rollback the library would not notice. */
+  /**
+   * An output of {@link AmbientContext.place}: true if the call is inside a transaction whose commit or rollback the lock library can't
+   * observe.
+   */
   mayBeUnseen: boolean;
 }
 
@@ -42,8 +45,8 @@ export interface AmbientContext {
 export const ambientContexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /**
- * The async contexts of other libraries in which each locked call looks for a transaction to join. They are a subset of `ambientContexts`,
- * kept separately because every locked call iterates over them.
+ * The async contexts of other libraries, such as nestjs-cls, that may have a transaction for a locked call to join. `ambientContexts` has
+ * them too, but every locked call searches them, so they also have this shorter list.
  */
 const contextsWithPlace = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 

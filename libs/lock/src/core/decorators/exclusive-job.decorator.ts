@@ -99,8 +99,8 @@ export interface DeclaredJob {
   readonly lock: LockedMethod;
   readonly key: MethodKey;
   /**
-   * Whether the job takes an extra lock for each scheduled time, so that only one server runs it (`oncePerTick`). With `required`, a method
-   * without a schedule is a mistake.
+   * Whether each scheduled time of the job runs on only one server, by means of an extra lock (the option `oncePerTick`). `required` and
+   * `if scheduled` both mean yes, but with `required`, a method without a schedule is a mistake.
    */
   readonly ticks: 'required' | 'if scheduled' | 'never';
   /** The option `catchUp`, in milliseconds. */

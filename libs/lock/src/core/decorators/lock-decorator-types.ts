@@ -64,8 +64,9 @@ export type LockDecorator<Key extends LockKey, Busy extends WhenBusy, Size exten
 type AnyMethod = (...args: never[]) => unknown;
 
 /**
- * `unknown` for a method that can be locked, or else a sentence that the compiler shows in its error. This is a conditional type, because a
- * signature with a rest tuple gets optional parameters and wider functions wrong.
+ * Checks at compile time that a method can be locked. The result is `unknown` if it can, and otherwise a sentence that appears in the
+ * compiler's error. A plain function signature can't do this check, because it misjudges optional parameters and key functions with wider
+ * parameter types.
  */
 type Lockable<Method extends AnyMethod, Key extends LockKey, Busy extends WhenBusy> = [
   ReturnType<Method>,
@@ -78,8 +79,9 @@ type Lockable<Method extends AnyMethod, Key extends LockKey, Busy extends WhenBu
   : 'A locked method must return a Promise';
 
 /**
- * Like `Lockable`, for the option `batch`. If `Size` is the whole union {@link BatchSize}, the options were passed on from elsewhere and
- * may have no `batch`, so the method is not checked.
+ * Checks at compile time that a method with the option `batch` takes a list and returns a list. The result is `unknown` if it does, and
+ * otherwise an error sentence. The check is skipped if `Size` is the whole union {@link BatchSize}, because such options may have no
+ * `batch` at all.
  */
 type Batchable<Method extends AnyMethod, Size extends BatchSize> = [Size] extends [undefined]
   ? unknown
@@ -96,8 +98,8 @@ type Batchable<Method extends AnyMethod, Size extends BatchSize> = [Size] extend
 type ResultsMissing = 'A method with batch must return one result per item, as in Promise<Sale[]>';
 
 /**
- * Like `Lockable`, for the option `whenBusy`. If the option is not given, the compiler infers the whole union {@link WhenBusy}, and the
- * method is not checked.
+ * Checks at compile time that the option `whenBusy` fits the method's return type. The result is `unknown` if it fits, and otherwise an
+ * error sentence. Without the option, `Busy` is the whole union {@link WhenBusy}, and the check is skipped.
  */
 type AnswersBusy<Method extends AnyMethod, Busy extends WhenBusy> = WhenBusy extends Busy
   ? unknown

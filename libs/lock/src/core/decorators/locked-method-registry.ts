@@ -7,7 +7,9 @@ export interface LockedMethod {
   /** For example `StockService.decrease`. */
   readonly label: string;
   readonly propertyKey: string | symbol;
-  /** The first segments of the method's keys, such as `stock` for `stock:<id>`. A first segment with a placeholder is left out. */
+  /**
+   * The prefixes of the method's keys, such as `stock` for `stock:<id>`. A key such as `<tenant>:stock` has no fixed prefix, and adds none.
+   */
   readonly resources: readonly string[];
   /** The method's key templates as written. Undefined if the key is a function. */
   readonly template?: string | undefined;

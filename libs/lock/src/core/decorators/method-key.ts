@@ -18,7 +18,7 @@ import type { NamedParameter } from './parameter-names.js';
 export interface MethodKey {
   /** The key templates as written. Undefined if the key is a function. */
   readonly template: string | undefined;
-  /** The first segments of the keys, such as `stock` for `stock:<id>`. A first segment with a placeholder is left out. */
+  /** The prefixes of the keys, such as `stock` for `stock:<id>`. A key such as `<tenant>:stock` has no fixed prefix, and adds none. */
   readonly resources: readonly string[];
   /**
    * Builds the keys for one call from the instance and the arguments.
@@ -57,12 +57,13 @@ export function compileKey(key: LockKey, owner: TemplateOwner): MethodKey {
 }
 
 /**
- * Whether a template puts a value where the normalization of keys can't recognize it. For example, `invoice:2027-<n>` gives
- * `invoice:2027-042`, which looks like a date, so `042` and `42` would be different locks. With `<tenant>:stock`, the value looks like a
- * fixed name, which keeps its capitals.
+ * Whether a key template has a placeholder whose value would escape normalization. Keys are normalized so that `order:042` and `order:42`
+ * are one lock. That fails in templates like these:
+ * - `invoice:2027-<n>` gives `invoice:2027-042`, which looks like a date, and keeps its zero.
+ * - In `<tenant>:stock`, the value looks like a fixed name, and keeps its capitals.
  *
- * A call with such a template locks a second key, in which the value is normalized. It also locks the key as written, because a key
- * function in another method would produce that spelling.
+ * A call with such a template locks two keys. One has the normalized value. The other is the key as written, which a key function of
+ * another method would produce.
  */
 function hidesValue(source: string): boolean {
   return /(?<!:)<|>[^:]/.test(source) && !/^<[^<>]*>$/.test(source);
@@ -133,7 +134,7 @@ function checkedKey(key: unknown, label: string): string {
 export interface KeyTemplate {
   /** As written, for example `stock:<id>`. */
   readonly source: string;
-  /** The first segment of the template, such as `stock`. Undefined if that segment contains a placeholder. */
+  /** The template's prefix, such as `stock` for `stock:<id>`. Undefined if the prefix has a placeholder, as in `<tenant>:stock`. */
   readonly resource: string | undefined;
   /**
    * Fills in the placeholders. `spell` transforms each value first.
@@ -240,7 +241,10 @@ function checkLiterals(literals: readonly string[], source: string, owner: Templ
   }
 }
 
-/** Warns of `'order:id'` on a method with the parameter `id`. It is no error, because `'report:day'` may be meant as it is. */
+/**
+ * Warns of forgotten angle brackets, such as the key `'order:id'` on a method with the parameter `id`. This doesn't throw, because a fixed
+ * key such as `'report:day'` may match a parameter's name by chance.
+ */
 function checkBrackets(source: string, owner: TemplateOwner): void {
   if (!source.includes(':') || owner.parameters === 'properties') return;
   const names = owner.parameters?.map(({ name }) => name) ?? [];

@@ -19,12 +19,12 @@ export const STEPS = 90;
 /** The time that the history covers (milliseconds). */
 export const FIFTEEN_MINUTES = STEP * STEPS;
 
-/** For this long, a call that was rejected because its lock was busy still counts as waiting for that lock. */
+/** How long a rejected call is treated as recent. A lock with a recent rejection is shown as needed by other calls. */
 export const RECENT_MS = 60_000;
 
 /**
- * The history has one row per key template. From this number of rows on, only the templates of decorated methods get a new row, and all
- * other keys share one row.
+ * Limits the rows of the lock statistics, which have one row per key template, such as `stock:<id>`. Once there are this many rows, only
+ * the templates of decorated methods get a new row. All other new keys share one row.
  */
 const MAX_TEMPLATES = 100;
 /**
@@ -98,9 +98,9 @@ export class CallHistory {
   /** Number of calls that got a `LockUnavailableError` since a call last got a lock. */
   failures = 0;
   /**
-   * The current outage of the store: when it began, when a call last got a `LockUnavailableError`, and how many calls did. An error after a
-   * pause of a minute begins a new outage. Cleared when a call gets a lock, or when a listing of locks, as for the dashboard, reaches the
-   * store.
+   * The current outage of the store: when the first and the latest `LockUnavailableError` came, and how many calls got one. After a minute
+   * without such an error, the next error begins a new outage. Cleared when the store works again: a call gets a lock, or the locks can be
+   * listed.
    */
   outage: { readonly from: number; to: number; calls: number } | undefined;
   /** Counts all calls that got a `LockUnavailableError`. */
@@ -161,8 +161,8 @@ export class CallHistory {
     const held = call.keyRequest.request.waitTime > 0 ? call.held : undefined;
     contended.turnedAway.push({ key, label, from: call.startedAt, to: now, held });
     if (call.template.isJob) call.template.skips.push({ key, label, from: now, to: now });
-    // Records the rejection as a sign that the holder may be stuck, unless the call is a job: there, another server may simply win each
-    // run. The time of the call's own `holdAtLeast` doesn't count, because the holder probably keeps the lock that long on purpose.
+    // Records the rejection as a sign that the lock's holder may be stuck. Jobs (`whenBusy: 'skip'`) are left out, because another server
+    // may simply win every run. The call's `holdAtLeast` is subtracted, because the holder probably keeps the lock that long on purpose.
     if (call.keyRequest.call.options.whenBusy !== 'skip')
       contended.extendRefusals(call.startedAt, call.keyRequest.request.holdAtLeast, now);
   }
@@ -193,8 +193,8 @@ export class CallHistory {
 }
 
 /**
- * How a call with `whenBusy: 'skip'` has ended, for the statistics of jobs. Undefined if the call threw but is no job, such as a route that
- * responds with 409. That error is only a response to the client, and no log has it.
+ * The outcome of a call with `whenBusy: 'skip'`, for the statistics of jobs. Not every such call is a job: it may be a route that throws to
+ * respond with 409. That is no failed run, and no log has the error, so the result is undefined then.
  */
 function outcomeOf({ work, keyRequest }: TimedCall, isLost: boolean): RunEnding | undefined {
   if (work === undefined) return undefined;
@@ -317,7 +317,9 @@ export function limitOf({ limit = 1 }: Pick<LockRequest, 'limit'>): number {
 export class ContendedKey extends Activity {
   readonly template: string;
   readonly turnedAway = new RingBuffer<PastCall>(MAX_TURNED_AWAY);
-  /** When a call of this process last released the key as its exclusive holder. Any current holder must have got the key since then. */
+  /**
+   * When this process last released an exclusive lock on the key. The current holder can't have had the lock for longer than since then.
+   */
   freedAt = -Infinity;
   /** When a call of this process last released the key. */
   servedAt = -Infinity;
@@ -327,8 +329,8 @@ export class ContendedKey extends Activity {
    */
   private refusals: { readonly from: number; to: number } | undefined;
   /**
-   * When a call for the key was last rejected, which may mean that the holder is stuck. Reset when a call of this process releases the key
-   * as its exclusive holder.
+   * When a call last failed to get this key. A recent time may mean that the holder is stuck. Reset when this process releases an exclusive
+   * lock on the key, because the key is then known not to be stuck.
    */
   openRefusalAt = -Infinity;
 
@@ -349,10 +351,10 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * Records that a call was rejected because the key was busy. This measures for how long no call of this process has got the key. A long
-   * time suggests that the holder is stuck.
+   * Called when a call was rejected because the key was busy. Starts or extends the period in which no call of this process has got the
+   * key. A long period suggests that the holder is stuck.
    *
-   * @param excused - milliseconds that don't count at the beginning of the measurement, such as the call's `holdAtLeast`
+   * @param excused - milliseconds to leave out at the start of the period, such as the call's `holdAtLeast`
    */
   extendRefusals(startedAt: number, excused: number, now: number): void {
     if (this.refusals !== undefined && startedAt - this.refusals.to < RECENT_MS) this.refusals.to = now;
@@ -360,8 +362,8 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * For how many milliseconds all calls of this process for the key have been rejected. The time after the last rejection doesn't count,
-   * because the lock may have been free since then.
+   * For how many milliseconds this process has been trying in vain to get the key. A long time suggests a stuck holder. The period ends at
+   * the last rejected call, because the lock may have been free since then.
    */
   refusedFor(now: number): number {
     const { refusals } = this;
@@ -377,8 +379,8 @@ export class ContendedKey extends Activity {
  */
 export class ContendedKeys {
   /**
-   * Lets a report say that it may be missing stuck keys. If too many keys look stuck, the statistics of some are dropped. This is the last
-   * time that a call was rejected for one of those dropped keys.
+   * Lets a report warn that its list of stuck keys may be incomplete. When too many keys look stuck, the statistics of some keys are
+   * dropped. This field is the time of the latest rejected call among the dropped keys.
    */
   droppedRefusalAt = -Infinity;
   private latest = new Map<string, ContendedKey>();
@@ -407,8 +409,8 @@ export class ContendedKeys {
   }
 
   /**
-   * The older keys to keep because their holders may be stuck. Healthy keys that were briefly contended, as by a double click, must not
-   * evict the only sign of a stuck key.
+   * Returns the old keys whose statistics must not be dropped yet, because a recent call for them was rejected and their holder may be
+   * stuck. Otherwise many harmless keys, each contended once by a double click, would push out the only sign of a stuck key.
    */
   private stillRefused(): readonly [string, ContendedKey][] {
     const since = performance.now() - RECENT_MS;

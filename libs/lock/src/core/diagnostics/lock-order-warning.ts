@@ -12,9 +12,11 @@ interface WantedLock {
   readonly key: string;
 }
 
-/** What is known of the calls that took two locks in one order. */
+/** The record of the calls that took two locks in the same order, such as `cart` before `stock`. Used to warn of the opposite order. */
 interface Order {
-  /** The method that a warning names. For a pair of resources, the text includes the stack trace. */
+  /**
+   * The name of a method that took the locks in this order, for the warning. For a pair of key prefixes, a stack trace follows the name.
+   */
   readonly label: string;
   /**
    * The exclusive outer locks that were held around every call which took the two locks in this order. Calls with opposite orders can't
@@ -71,9 +73,10 @@ export class LockOrderCheck {
       caller: caller && new WeakRef(caller),
       transactions: transactions.map((each) => new WeakRef(each)),
     };
-    // Compares this key's prefix, such as `stock`, with the prefixes of the locks that are already held. Locks that the transaction keeps
-    // from earlier calls count only for its first key with this prefix. Otherwise a loop that locks `cart`, `stock`, `cart`, `stock` would
-    // always look like opposite orders. The whole keys of such a loop are compared below.
+    // Records the order of key prefixes, such as `cart` before `stock`, between the locks already held and the new key.
+    // A transaction also keeps the locks of its finished calls (`kept`). Those are compared only the first time that the transaction locks
+    // this prefix. Otherwise a loop that locks `cart`, `stock`, `cart`, `stock` would always look like opposite orders. For such a loop,
+    // the whole keys are compared below.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
       this.noteResources(resourceOf(outer), resource, use, frame);
@@ -88,7 +91,9 @@ export class LockOrderCheck {
     }
   }
 
-  /** Records a requested lock, and returns the keys that the transaction keeps from earlier calls. */
+  /**
+   * Records that a call inside the transaction requests a lock. Returns the keys that earlier calls took, and the transaction still holds.
+   */
   private addWanted(transaction: TransactionScope, lock: WantedLock): readonly string[] {
     const earlier = this.wanted.get(transaction) ?? [];
     const all = [...earlier, lock];
@@ -157,8 +162,10 @@ function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly 
 }
 
 /**
- * Adds a call to the record of the calls that took two locks in the same order. The record keeps only the outer locks that all those calls
- * held (`covers`). If the new call lacks one of them, it may be the unsafe call, so a warning will name it instead.
+ * Adds a call (`use`) to the record of all calls that took two locks in one order.
+ *
+ * An outer lock prevents a deadlock only if every such call holds it. So `covers` keeps only the outer locks that the new call holds too.
+ * If that list shrinks, the new call may be the unsafe one, and a later warning names its method.
  */
 function withUse(order: Order | undefined, use: Order, describe: (label: string) => string): Order {
   const covers = order?.covers.filter((cover) => use.covers.includes(cover)) ?? use.covers;
@@ -170,8 +177,8 @@ function withUse(order: Order | undefined, use: Order, describe: (label: string)
 }
 
 /**
- * Whether a common outer lock keeps two opposite orders from running at the same time. The outer lock doesn't help if its holder runs both
- * orders in parallel, as with `Promise.all`.
+ * Whether two calls that take locks in opposite orders are safe from a deadlock, because both run inside the same outer lock. They are not
+ * safe if the holder of that outer lock runs them in parallel, as with `Promise.all`.
  */
 function isCovered(order: Order, opposite: Order, frame: Frame | undefined): boolean {
   const rival = opposite.caller?.deref();
@@ -197,8 +204,8 @@ const MAX_PAIRS = 1_000;
 const MAX_KEY_PAIRS = 5_000;
 
 /**
- * To check the lock order, a new key is compared with at most this many keys of its callers, and as many of each transaction. So a long
- * loop of locked calls takes linear time.
+ * Limits the cost of checking the lock order, so that a long loop of locked calls takes linear time. A new key is compared with at most
+ * this many keys held by outer calls, and with at most this many keys per surrounding transaction.
  */
 const MAX_COMPARED = 16;
 

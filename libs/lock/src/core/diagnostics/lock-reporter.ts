@@ -45,7 +45,8 @@ export class LockReporter implements HoldListener {
   /**
    * Reports that the call did not get the lock.
    *
-   * @param later - set if the call failed while it waited for one of its later keys: see `multi-key-waits.ts`
+   * @param later - the key that actually failed, if it is not this reporter's key. `typeormLock()` waits for several keys in one request:
+   *   see `multi-key-waits.ts`.
    */
   refused(error: unknown, runsWithout: boolean, later?: KeyWait): void {
     const { events } = this;
@@ -55,8 +56,8 @@ export class LockReporter implements HoldListener {
     this.calls.refused(running, error);
     if (error instanceof LockBusyError) {
       replaceAdvice(error, adviceOnBusy(error, running, this.calls.acquired));
-      // The `busy` event reports how long the call has waited for this key in total. The error knows only the last request. That is too
-      // short if the call has interrupted this wait to wait for another of its keys (`pausedAt`), so the total is computed then.
+      // The `busy` event reports the total time that the call has waited for this key. Normally the error has that time. But a call with
+      // several keys may have waited for this key in several stretches (`pausedAt`), and the error covers only the last stretch.
       const { pausedAt, startedAt } = running;
       events.emit('busy', { ...event, waited: pausedAt > 0 ? performance.now() - startedAt : error.waited });
     }
@@ -65,8 +66,8 @@ export class LockReporter implements HoldListener {
   }
 
   /**
-   * Called when the call has all its locks. If {@link hasLossListener}, a loss of the lock is reported as soon as it happens. Otherwise the
-   * loss is reported at the release.
+   * Starts watching for a loss of the lock, once the call has all its locks. If nothing needs to learn of a loss at once, no listener is
+   * added, and a loss is reported at the release: see {@link hasLossListener}.
    */
   listen(): void {
     this.tracked.work = this.hold?.owner;

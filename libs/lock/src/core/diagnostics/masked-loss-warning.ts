@@ -32,8 +32,8 @@ export class MaskedLossWarning {
     const { cause, code } = Object(error) as { readonly cause?: unknown; readonly code?: unknown };
     // When a signal cancels a request of axios, the error has no `cause`, so it is recognized by its code.
     const isCancelled = cause === loss || code === 'ERR_CANCELED';
-    // If the lock is a transaction, a failed query ends the lock. The caller then gets the very error that caused the loss, so no warning
-    // is needed.
+    // With `typeormLock()`, a failed query ends the database transaction, and the lock with it. The method's caller then gets the error of
+    // that query, which explains the loss, so no warning is needed.
     if ((isCausedByQuery(reason) && !isCancelled) || !this.throttle.allows(label)) return;
     // The warning shows the key's template if there is one, because keys can contain personal data.
     new Logger('DistributedLock').warn(

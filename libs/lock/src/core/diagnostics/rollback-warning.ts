@@ -13,7 +13,10 @@ const REFUSALS: readonly number[] = [401, 403, 429];
 
 const PAGE = 'docs/guides/after-the-commit.md#keep-a-write-when-you-refuse';
 
-/** The explanation and the fix, by whether the transaction that rolled back was inside the call or around it. */
+/**
+ * Warning texts for a `noRollbackFor` that had no effect, because another transaction rolled the writes back. That transaction was either
+ * `inside` the locked call, or `around` it.
+ */
 const OTHER_ROLLBACKS = {
   inside:
     'its writes were undone anyway: the error first passed through a transaction inside the call, which rolled back. If that is ' +

@@ -35,7 +35,7 @@ const MAX_POLL_GAP_MS = 300;
 const NEW_HOLDER_SHARE = 0.1;
 
 interface Contention {
-  /** The holders and waiters that the store reports. Undefined if the strategy has no `inspect`. */
+  /** Who holds the lock and who waits for it, according to the store. Undefined if the strategy can't tell, because it has no `inspect`. */
   readonly state: LockState | undefined;
   readonly queueLength: number;
   /** An upper bound for how many milliseconds the oldest holder has had the lock. Infinity if that is unknown. */
@@ -86,8 +86,8 @@ export class SlowWaitWarning {
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || !isWorthWatching(request)) return;
-      // Keeps the timer running for one `waitTime` after a call got its lock. The call's transaction, which the timer checks for a stall,
-      // may not have begun yet.
+      // The timer also checks whether a lock holder's transaction has stalled. Just after a call has got its lock, its transaction may not
+      // have begun yet. So the timer keeps running for one `waitTime` from then.
       isNeeded ||= now - call.takenAt < request.waitTime;
       if (stalledFor === undefined) return;
       isNeeded = true;
@@ -130,7 +130,8 @@ export class SlowWaitWarning {
   }
 
   /**
-   * Blames the connection pool if, during this wait, the key's holders in this process spent most of their time waiting for a connection.
+   * Returns advice about the connection pool, if the pool is why this call has waited so long for its lock. That is assumed if the lock's
+   * holders in this process spent most of their time waiting for a database connection.
    */
   private adviceOnHolders(waiter: TrackedLock): string | undefined {
     const { key, label } = waiter.keyRequest.event;
@@ -206,9 +207,11 @@ export class SlowWaitWarning {
 }
 
 /**
- * Part of the warning about a transaction that has sent no query for a long time. The method may have locked a row in the transaction, and
- * now awaits a query for that row outside the transaction. That happens with the plain client instead of `txHost.tx`, with a second client,
- * or in `outsideLocks()`. A method that is just slow needs no change.
+ * The likely cause, for the warning that a transaction has sent no query for a long time: the method is waiting for itself. It has locked a
+ * row in the transaction, and now queries that row outside the transaction.
+ *
+ * That happens with the plain client instead of `txHost.tx`, with a second client, or in `outsideLocks()`. A method that is just slow gets
+ * the warning too, and needs no change.
  */
 const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';
@@ -232,8 +235,8 @@ function isPatient({ keyRequest }: TrackedLock): boolean {
 }
 
 /**
- * After how many milliseconds a wait counts as slow. An event handler may wait for ten minutes, but five minutes would be far too late for
- * a warning, so it is treated like a call with the default `waitTime`.
+ * After how many milliseconds a wait for a lock gets a warning: half of the call's `waitTime`. For an event handler, half of the default
+ * `waitTime` is used. Its own limit is ten minutes, and a warning after five minutes would be far too late.
  */
 function slowAfter(call: TrackedLock): number {
   return (isPatient(call) ? LOCK_DEFAULTS.waitTime : call.keyRequest.request.waitTime) / 2;

@@ -126,8 +126,8 @@ export function adviceOnUnit(
 }
 
 /**
- * Advice if this process holds the key through `acquire()`. The code after `acquire()` is not inside that lock unless it uses
- * `lease.run()`, so a call for the same key waits for its own caller.
+ * Returns advice for a call that waits for a key which this process holds through `acquire()`. The call may be waiting for the very code
+ * that made it, because code after `acquire()` can reuse the lock only inside `lease.run()`.
  */
 export function adviceOnLease(
   keyRequest: KeyRequest,

@@ -20,10 +20,7 @@ interface EndedCall {
    * unused signal, because Node still lists a listener after `onabort = null`.
    */
   readonly signal: WeakRef<AbortSignal>;
-  /**
-   * The call's locks that may still be held. The signal's listeners are removed once all of them are released, which is awaited from the
-   * end of the list.
-   */
+  /** The call's locks that may still be held. They are awaited one by one, the last first. Then the signal's listeners are removed. */
   readonly locks: Hold[];
 }
 
@@ -35,8 +32,8 @@ const callsByLock = new WeakMap<Hold, EndedCalls>();
  */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!hasListeners(signal)) return;
-  // The list is awaited from its end. So the locks that the call has acquired itself are awaited first, because they keep the call in
-  // memory anyway. The locks that it reuses from outer calls are awaited after them.
+  // `waitForNextLock` goes through `locks` backwards, and keeps the call in memory until each lock is released. The call's own locks go
+  // last in the list, and so are awaited first, because they keep the call in memory anyway.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });
@@ -50,8 +47,9 @@ function waitForNextLock(call: EndedCall): void {
 }
 
 /**
- * The nested calls that have ended, but have left abort listeners which must stay until one lock is released. Calls whose listeners are
- * gone are dropped from time to time, because a leader can make millions of nested calls under one lock.
+ * The finished nested calls that have reused one lock, and have left abort listeners on their `lease.signal`. Those listeners must stay
+ * until the lock is released. Calls without listeners are dropped from time to time, because one long-held lock can see millions of nested
+ * calls.
  */
 class EndedCalls {
   private calls: EndedCall[] = [];

@@ -7,8 +7,8 @@ import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 const MB = 2 ** 20;
 
 /**
- * The heap counts as filling, or as full, once the process has used this fraction of the memory that was free before calls began to pile
- * up. Garbage alone never makes the heap count as full, because V8 collects it before it takes half of that memory.
+ * The thresholds at which the heap is "filling" and "full" because of waiting calls. Each is a fraction of the memory that was free before
+ * the calls began to pile up. Garbage alone never reaches "full", because V8 collects it before it takes half of that memory.
  */
 export const FILLING_SHARE = 1 / 3;
 export const FULL_SHARE = 2 / 3;

@@ -31,8 +31,8 @@ export async function waitInstrumented(
         { key: event.key, strategy: event.strategy },
       );
     }
-    // The lease that the `wait()` hook returns is the one to keep, and all other granted leases are released below. If the hook returns an
-    // object of its own, none is released, because that object may wrap any of them.
+    // The instrumentation's `wait()` hook may have acquired the lock several times. The lease that the hook returns is kept, and `finally`
+    // releases the others. If the hook returns an object of its own, no lease is released, because that object may wrap any of them.
     granted = granted.includes(lease) ? granted.filter((each) => each !== lease) : [];
     return lease;
   } finally {

@@ -42,8 +42,8 @@ export class KeyPrefetch {
   private isOver = false;
 
   /**
-   * Returns undefined if the call must take its keys one by one. That includes calls with `waitTime: 0`, because two of them could each
-   * prefetch a key that the other needs, and both would fail.
+   * Creates the object that requests a call's later keys ahead of time. Returns undefined if the call must take its keys one by one. That
+   * is so with `waitTime: 0`, for example: two such calls could each take a key early that the other needs, and both would fail.
    */
   static of(
     { keysToTake, options }: LockedCall,
@@ -78,9 +78,9 @@ export class KeyPrefetch {
       if (lease !== undefined && this.tries.delete(key)) return lease;
       const waitTime = Math.max(0, request.waitTime - (performance.now() - askedAt));
       if (!(error instanceof LockBusyError)) this.end();
-      // The prefetch of this key has failed, so the key is requested again, this time with waiting. Two errors are thrown instead. One is a
-      // shutdown error, because the shutdown would not reject a second request. The other is any error that came after `waitTime` was used
-      // up.
+      // The early, non-waiting request for this key has failed. So the key is requested again, this time with waiting, unless:
+      // - the error comes from the shutdown, which would not reject a second request, or
+      // - the call has no `waitTime` left.
       if (error instanceof LockShutdownError || (error !== undefined && waitTime === 0)) throw error;
       return await this.acquireAndPrefetch(strategy, { ...request, waitTime, isRestOfWait: true });
     } finally {
@@ -106,9 +106,10 @@ export class KeyPrefetch {
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
-    // Skips prefetching if fewer than two further keys could be taken early, because one key saves no round trip. The exception is a
-    // current key that was busy earlier. If it is free now, its holder may have released the other busy keys too, so a new check is worth
-    // it.
+    // `keys` has the current key, and the next keys that could be requested early. With fewer than two next keys, that saves no round trip,
+    // so only the current key is requested.
+    // The exception is a current key that was seen busy before. If it is free now, its holder may have released the other busy keys too, so
+    // checking again is worthwhile.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
     const check = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
@@ -127,8 +128,8 @@ export class KeyPrefetch {
   ): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // Requests the next keys in parallel, up to the first busy one. Nothing is requested if the current key was busy: the call has had to
-    // wait for it, so the list of free keys is outdated.
+    // Requests the call's next keys in parallel, up to the first key that was seen busy. If the current key (`keys[0]`) was busy, nothing
+    // is requested, because `free` has become outdated while the call waited for that key.
     for (const key of takeWhile(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }

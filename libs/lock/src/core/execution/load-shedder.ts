@@ -19,7 +19,10 @@ const MIN_CAPACITY = 50_000;
  */
 const capacityOf = (heapMb: number): number => Math.min(MIN_CAPACITY, Math.max(1_000, (heapMb - 192) * 160));
 
-/** During an overload, this many more calls may wait if their keys are not among the overloaded keys. */
+/**
+ * When too many calls wait for locks, new calls are rejected. Up to this many are still accepted if they want other keys than the calls
+ * that caused the overload.
+ */
 const RESERVE = 300;
 
 interface Overload {

@@ -112,11 +112,11 @@ export class LockAcquirer {
   }
 
   /**
-   * Acquires the locks for one batch, which is one run of a method for several waiting calls. Emits no lock events, because each waiting
-   * call emits its own: see {@link report}. Call `markAcquired()` on the result once the calls of the batch are chosen.
+   * Acquires the locks for a batch, which is one run of a method that serves several waiting calls. Emits no lock events, because each
+   * waiting call emits its own: see {@link report}. Call `markAcquired()` on the result once it is decided which calls are in the batch.
    *
-   * An ordinary call queues for a database connection while it still waits for its locks. A batch doesn't, because calls that join the
-   * batch later would then overtake earlier queries.
+   * Unlike an ordinary call, a batch reserves no place in the queue for a database connection while it waits. Calls that join the batch
+   * late would otherwise overtake earlier queries.
    */
   takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
@@ -173,22 +173,22 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
-    // Nested calls that reuse the same outer lock run one at a time, so each waits for its turn. Inside an open transaction, a call
-    // postpones that wait until it has all its keys. This flag is set if it has done so.
+    // Nested calls that reuse the same outer lock run one at a time, so this call may have to wait for parallel calls. Inside an open
+    // transaction, that wait is postponed until this call has all its keys. The flag records that a wait was postponed.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     let prefetch: KeyPrefetch | undefined;
     let later: MultiKeyWaits | undefined;
-    // A `LockBusyError` reports how long the call has waited in total, so the start time is noted. A call that is not nested and has one
-    // key skips this, because its whole wait is one request, which the strategy measures.
+    // Notes the start time, so that a `LockBusyError` can report the total wait. This is skipped for a non-nested call with one key,
+    // because the strategy already measures its single request.
     const beganAt = locked.outer === undefined && keys.length === 1 ? undefined : performance.now();
     try {
       if (around?.isEnding === true) await around.decided();
       if (locked.outer !== undefined || keys.length > 1) {
         const strategies = keys.map((key) => this.check(locked, key));
         prefetch = KeyPrefetch.of(locked, strategies);
-        // With several keys, `typeormLock()` waits for all of them during the request for the first key: see `MultiKeyWaits`. That is off
-        // for event handlers (`call.wait`). They may wait for minutes, and would block their first keys all that time.
+        // `typeormLock()` can wait for all keys of a call in one request, and `MultiKeyWaits` tracks that wait. Event handlers
+        // (`call.wait`) don't use this. They may wait minutes for one key, and would block their other keys all that time.
         if (keys.length > 1 && call.wait === undefined && options.waitTime > 0)
           later = MultiKeyWaits.of(locked, strategies, this.app.calls, (key) =>
             this.app.calls.began(this.keyRequestOf(call, options, key, options.waitTime, signal), outer),
@@ -215,9 +215,9 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // Releases everything and starts again, to avoid a deadlock. While the transaction was open, this call has postponed waiting for
-          // the parallel calls that use one of its earlier keys. The transaction has ended since, so one of those calls may now have that
-          // earlier key, and be waiting for this one.
+          // Releases all keys and starts again, to avoid a deadlock. Inside the transaction, this call postponed waiting for the parallel
+          // calls that use one of its earlier keys. Now the transaction has ended. So a parallel call may be using that earlier key, and
+          // waiting for the key that this call has just got.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
@@ -251,8 +251,8 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
-    // An outer call holds the key, so this call may have to wait for parallel nested calls with the same key. The transactions around this
-    // call must not commit meanwhile.
+    // This call reuses an outer call's lock, and may first have to wait for parallel calls that reuse it too. The surrounding transactions
+    // must not commit during that wait, so each is told to wait for the running calls.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
@@ -260,8 +260,8 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether the call will join an outer transaction. Such a call joins first, and only then waits for parallel nested calls with the same
-   * key, or they would deadlock: see {@link LockedCall}.
+   * Whether the call will run in an outer transaction instead of beginning its own. Such a call must join the transaction before it waits
+   * for parallel nested calls with the same key. The opposite order would deadlock: see {@link LockedCall}.
    */
   private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
@@ -278,9 +278,9 @@ export class LockAcquirer {
   ): Promise<Hold> {
     if (lenderOf(locked.outer, keyRequest.strategy, key.key) !== undefined)
       return this.acquireInTree(locked, keyRequest, undefined);
-    // The call may be inside a transaction whose commit the library can't observe, as with `@Transactional()` above the lock. The lock
-    // would then be released before the commit, so the call throws. `typeormLock()` may be able to join that transaction, so it is checked
-    // below, once it has granted the lock.
+    // Throws if the call is inside a transaction whose commit the library can't observe, as with `@Transactional()` above the lock
+    // decorator. The lock would be released before that commit. `typeormLock()` may be able to join such a transaction, so for that
+    // strategy the check comes later, once the lock is granted.
     const isInUnseen = this.isInUnseenTransaction(keyRequest);
     if (isInUnseen && keyRequest.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);
@@ -347,8 +347,8 @@ export class LockAcquirer {
     const { order, events } = this.app;
     if (report !== undefined) order?.note(locked.outer, strategy, request, event.label);
     const askedAt = performance.now();
-    // Becomes true once `acquireNested` has returned. If `acquireFromStore` is called only after that, the call has first waited for a
-    // parallel call with the same key, and has used up a part of its `waitTime`.
+    // Tells the `acquireFromStore` callback below whether it is called at once or later. Later means that this call has first waited for a
+    // parallel call with the same key, so only the rest of its `waitTime` is left.
     let isDelayed = false;
     const obtaining = acquireNested(locked.outer, {
       call: locked,
@@ -424,8 +424,8 @@ export class LockAcquirer {
     const ttl = holdAtMost === undefined ? wanted : Math.max(MIN_TTL_MS, Math.min(wanted, holdAtMost));
     const request = { key, waitTime, ttl, holdAtLeast, limit, signal };
     const strategy = this.strategyOf(call.label, options, name);
-    // Rejects `transaction: false` for `typeormLock()`, which always locks inside a transaction. The option is allowed if the module's
-    // default for `transaction` names a data source, because it then switches off that other transaction.
+    // Rejects `transaction: false` for `typeormLock()`, which always locks inside a transaction. There is one exception. If the module's
+    // default is `transaction: 'otherDataSource'`, then `false` switches off only the transaction on that data source.
     if (
       strategy.locksInTransaction === true &&
       !call.isStream &&

@@ -31,8 +31,8 @@ import { LoadShedder } from './load-shedder.js';
 /** The dependencies of a {@link LockExecutor}. */
 export interface LockExecutorParts extends LockAcquirerParts {
   /**
-   * Can override a call's option `transaction`, or returns undefined to keep it. It is meant for keys of `typeormLock()`, which brings its
-   * own transaction. It also covers a test that has replaced that strategy through `replaceLocks`.
+   * Returns a value that replaces a call's option `transaction`, or undefined to keep the option. This is for keys of `typeormLock()`,
+   * which always run in that strategy's own transaction. It also applies when a test has replaced the strategy through `replaceLocks`.
    */
   readonly implicitTransaction?: (call: CallSpec, options: ResolvedLockOptions) => string | false | undefined;
 }
@@ -82,7 +82,10 @@ export class LockExecutor {
     return this.acquireWith(call, this.app.defaults);
   }
 
-  /** {@link acquire} for a leader. It also ignores the defaults of `holdAtMost` and `holdAtLeast`, which are meant for work that ends. */
+  /**
+   * Like {@link acquire}, but for the lock of a leader election. A leader holds its lock indefinitely, so the module's defaults for
+   * `holdAtMost` and `holdAtLeast` are ignored.
+   */
   acquireLeadership(call: CallSpec): Promise<Lease> {
     return this.acquireWith(call, { ...this.app.defaults, holdAtMost: undefined, holdAtLeast: undefined });
   }
@@ -113,7 +116,9 @@ export class LockExecutor {
     );
   }
 
-  /** Whether a call runs in a transaction, because of its option `transaction` or because one of its locks is a transaction. */
+  /**
+   * Whether a call runs in a database transaction: because of its option `transaction`, or because `typeormLock()` locks one of its keys.
+   */
   readonly isTransactional = (call: CallSpec): boolean => {
     const { strategies } = this.app;
     const { transaction, strategy } = this.optionsOf(call);
@@ -243,8 +248,9 @@ export class LockExecutor {
     if (whenBusy === 'throw') throw error;
     // The cast is safe, because the types of the decorator and of `LockService` check that `whenBusy` returns the method's result type.
     if (typeof whenBusy === 'function') return (await whenBusy(error)) as T;
-    // `whenBusy: 'skip'` assumes that another holder is doing the work. But for a grace period after a restart of Redis, all keys count as
-    // busy even without a holder, so the call throws instead. A scheduled job with retries of its own (`retriesAfter`) is still skipped.
+    // `whenBusy: 'skip'` assumes that another holder is doing the work. But for a short grace period after Redis restarts, every key is
+    // reported as busy, even without a holder. So the call throws then. Only a scheduled job that has its own retries (`retriesAfter`) is
+    // still skipped.
     if (error.isGracePeriod === true && call.retriesAfter === undefined) throw error;
     this.app.events.emit('skipped', eventOf(call, error.key, error.strategy));
     return undefined as T;

@@ -43,16 +43,16 @@ export class LockStrategyProvider {
   private readonly options: LockStrategyProviderOptions;
   private readonly built = new Map<string, LockStrategy>();
   /**
-   * Maps each first key segment that a strategy lists in `resources` to that strategy's name. Each segment is in the map as written, and as
-   * {@link storedStartOf} returns it.
+   * Maps a key prefix, such as `stock`, to the name of the strategy that lists the prefix in its option `resources`. Each prefix is in the
+   * map both as written and normalized ({@link storedStartOf}).
    */
   private claims: ReadonlyMap<string, string> | undefined;
   /** The strategies whose table was missing in the last {@link connect}, with their errors, by name. */
   private readonly withoutTable = new Map<string, unknown>();
 
   /**
-   * Takes either the options to build strategies from, or the module's own provider, whose strategies it then reuses. A subclass gets the
-   * latter, so it changes only which strategy a key gets.
+   * Nest passes the module's own provider (`LockStrategies`) to a subclass. The subclass reuses those strategies, and changes only which
+   * strategy a key gets. The module itself passes the options from which the strategies are built.
    */
   constructor(options: LockStrategyProviderOptions | LockStrategies) {
     this.options = 'factories' in options ? options : optionsToShare(options);
@@ -77,21 +77,23 @@ export class LockStrategyProvider {
   }
 
   /**
-   * The name of the strategy that locks a key. The strategy that the method names comes first, then the one whose
-   * `resources` have the key's first segment, then the default.
+   * Returns the name of the strategy that locks a key. The first of these applies:
+   * 1. the strategy that the method has requested,
+   * 2. the strategy whose `resources` list the key's prefix, such as `stock` for `stock:42`,
+   * 3. the default strategy.
    *
-   * An override must give the same answer on every server, and call `super.nameFor()` for other keys, or `resources` is bypassed.
-   * The checks at startup also call it with a first segment alone, a template, or an empty key.
+   * An override must give the same answer on every server. For keys that it doesn't handle, it must call `super.nameFor()`, or `resources`
+   * has no effect. At startup, it is also called with a prefix alone, a template, or an empty key.
    */
   nameFor(key: string, requested?: string): string {
     return requested ?? this.claimantOf(key);
   }
 
   /**
-   * The name of the strategy that locks all keys with one first segment, such as `stock`. The checks at startup use it, because they have
-   * no whole keys. Undefined if the choice depends on the whole key.
+   * Returns the name of the strategy that locks all keys with one prefix, such as `stock`. The checks at startup need this, because whole
+   * keys such as `stock:42` exist only at run time. Returns undefined if the choice depends on the whole key.
    *
-   * @param mayGuess - whether to trust what the application's own `nameFor` returns for a first segment alone, or for a template
+   * @param mayGuess - whether to trust an overridden `nameFor` when it gets only a prefix or a template
    * @internal
    */
   nameForResource(resource: string, requested?: string, mayGuess = false): string | undefined {
@@ -102,8 +104,8 @@ export class LockStrategyProvider {
       const name = this.nameFor(resource, requested);
       return this.names.includes(name) ? name : undefined;
     } catch {
-      // The application's own `nameFor` may throw if it gets only a key's prefix, for example if it chooses by a tenant in the key. The
-      // default rule is used then.
+      // The application has overridden `nameFor`, and the override needs a whole key, for example to read a tenant from it. It has thrown
+      // for the bare prefix, so the built-in rule chooses the strategy.
       return requested ?? this.claimantOf(resource);
     }
   }
@@ -119,7 +121,8 @@ export class LockStrategyProvider {
       try {
         await this.get(name).connect?.();
       } catch (error) {
-        // A missing table is reported last, so that it doesn't hide another strategy's error, which no migration would fix.
+        // The error for a missing table is thrown only after all strategies have tried to connect. Otherwise it could hide another
+        // strategy's error, which creating the table would not fix.
         if (!isTableError(error)) throw error;
         withoutTable.set(name, error);
       }
@@ -147,7 +150,8 @@ export class LockStrategyProvider {
   private claimantOf(key: string): string {
     this.claims ??= this.readClaims();
     if (this.claims.size === 0) return DEFAULT_STRATEGY;
-    // All spellings of a key must get the same strategy, even if the first segment contains a value. So the normalized form is tried too.
+    // Looks up the key's prefix, such as `stock` in `stock:42`, first as written and then normalized. Two spellings of one key must get the
+    // same strategy, or they would not exclude each other.
     return this.claims.get(resourceOf(key)) ?? this.claims.get(storedStartOf(key)) ?? DEFAULT_STRATEGY;
   }
 
@@ -200,9 +204,8 @@ export class LockStrategies extends LockStrategyProvider {}
 Inject(LockStrategies)(LockStrategyProvider, undefined, 0);
 
 /**
- * Returns the first segment of the normalized key, in the form by which the key's strategy is looked up: `:stock:` for `stock:7`, and
- * `:stock` for `stock`. The same map also has the names from the option `resources` as written, and the leading colon keeps the two kinds
- * apart.
+ * Returns the normalized prefix of a key, for looking up its strategy: `:stock:` for `stock:7`, and `:stock` for `stock`. The leading colon
+ * keeps these entries apart from the unnormalized prefixes, which are stored in the same map.
  */
 function storedStartOf(key: string): string {
   const stored = isOverlong(key) ? key : storedKey(key);

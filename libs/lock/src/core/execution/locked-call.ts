@@ -34,14 +34,14 @@ export interface LockedCallParts {
 /**
  * The state of one locked call, from its first lock to its release. The locked method sees this object through its `Lease`.
  *
- *     taking ──► holding ──► releasing: the call commits and leaves its holds. The last borrower of a lock releases that lock.
+ *     taking ──► holding ──► releasing: the call commits, and gives up its locks. Running nested calls can delay their release.
  *
- * A call is **done** when its work has ended, or when its caller has released the lease. Its locks may last longer. Like every node of the
- * tree, a call is **over** when un-awaited code that it has started no longer counts as running inside it.
+ * A call is **done** when its work has ended, or when its caller has released the lease. Its locks may last longer. A call is **over** once
+ * code that it has left behind, such as a timer, is treated as outside the lock.
  *
  * - A call commits its own transaction before it releases its locks: the next holder must read what was written.
- * - A call inside a transaction gets its keys, then joins the transaction, then waits for its turns. In any other order, parallel calls
- *   deadlock.
+ * - A call inside a transaction gets its keys, then joins the transaction, then waits for parallel calls with the same keys. In any other
+ *   order, those calls deadlock.
  * - A lost lock ends the call's transaction at once, whether or not the method returns, unless the commit is under way.
  *
  * Read `add`, `markAcquired`, `run`, `finish` and `release`, in this order.
@@ -66,8 +66,8 @@ export class LockedCall implements Lender, LeasedCall {
   private ownTransactions: CallTransactions | undefined;
   private state: 'taking' | 'holding' | 'releasing' = 'taking';
   /**
-   * How the call's work or its commit has ended. With `typeormLock()`, this decides what the release does with the lock's transaction: it
-   * commits only after `succeeded`. Only {@link runAndRecordOutcome} sets that value.
+   * Whether the call's work and its commit have succeeded. With `typeormLock()`, the release commits the lock's transaction only if this is
+   * `succeeded`, which only {@link runAndRecordOutcome} sets.
    */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
   /** Whether one of the call's locks is a transaction that the release must commit or roll back, as with `typeormLock()`. */
@@ -187,8 +187,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   lendable(strategy: LockStrategy, key: string): Hold | undefined {
-    // A nested call can still reuse the lock of a call that is done, while an un-awaited `save()` keeps the lock held. An `afterInsert`
-    // subscriber of that `save()` may need the key.
+    // A finished call keeps its lock while an un-awaited `save()` is still running (`afterWrites`). Nested calls can still reuse the lock
+    // then, because an `afterInsert` subscriber of that `save()` may need the key.
     if (this.state !== 'holding' && this.afterWrites === undefined) return undefined;
     const hold = this.holdFor(key);
     return hold?.granted.strategy === strategy && !hold.isEnded ? hold : undefined;
@@ -252,9 +252,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Called when the locked method has ended. Listeners of the events that the method has emitted may be waiting for this moment, because
-   * they need the same lock. Resolves once those listeners have made their locked calls, so that the commit and the release can wait for
-   * them.
+   * Called when the locked method has ended. Wakes the listeners of its events that were delayed because they need the same lock. Resolves
+   * once those listeners have made their locked calls, so that the commit and the release can wait for those calls.
    */
   endMethod(): Promise<void> | undefined {
     this.isInMethod = false;
@@ -279,8 +278,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Runs work in this call's async context, so that it counts as inside the locks. If any of the locks are transactions, the work also runs
-   * inside those transactions.
+   * Runs work inside this call's locks, so that nested calls can reuse them. With `typeormLock()`, which locks inside a database
+   * transaction, the work also runs in that transaction.
    */
   run<T>(work: () => Promise<T>): Promise<T> {
     const refusal = this.refusal();
@@ -334,7 +333,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Returns the error that the caller gets. The error of a lost lock is extended if the call's work was certainly rolled back.
+   * Returns the error with which the call rejects. If a lost lock has rolled back all the call's work, the `LockLostError` gets
+   * `isRolledBack`.
    *
    * @param isAfterLoss - whether the work failed after a lock was lost. The loss is then logged, unless the error itself reports it.
    */
@@ -355,9 +355,9 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Called when the work has ended, and releases the locks. If the strategy releases in the background, the call returns without waiting
-   * for the release, which saves a round trip. A call with `waitTime: 0` does wait, because its client's next request could find the lock
-   * still busy on another server.
+   * Releases the locks when the work has ended. If the strategy can release in the background, the call returns without waiting, which
+   * saves a round trip. A call with `waitTime: 0` does wait. Otherwise the same client's next request could reach another server before the
+   * release, and fail as busy.
    */
   finish(hasSucceeded: boolean): Promise<void> {
     if (!hasSucceeded) this.result = 'failed';
@@ -368,8 +368,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Commits if the lock is a transaction, and releases the locks. Rejects only if the work succeeded but the commit failed, or a subscriber
-   * threw after the commit.
+   * Releases the locks. With `typeormLock()`, which locks inside a database transaction, that transaction is committed first. Rejects only
+   * if the work succeeded but this commit failed, or if an ORM subscriber threw after the commit.
    */
   release(): Promise<void> {
     this.state = 'releasing';
@@ -444,8 +444,8 @@ export class LockedCall implements Lender, LeasedCall {
     };
     const limit = new TimeLimit(holdAtMost, makeReason, (reason) => {
       for (const hold of this.holds) {
-        // The call has exceeded `holdAtMost`, so its lock must be freed. A transaction around the call may keep the lock until that
-        // transaction ends, which never happens if the method hangs. So such a transaction is rolled back.
+        // The call has exceeded `holdAtMost`, so its lock must be freed. But an outer transaction may keep the lock until its commit, which
+        // never comes if the method hangs. So that transaction is rolled back.
         const isKept = hold.lender !== undefined || hold.granted.lease.transaction?.isForeign === true;
         const around = isKept && this.outer !== undefined ? scopeAround(this.outer) : undefined;
         if (this.options.whenLost === 'throw' && around?.node.hasFailed === false)
@@ -479,8 +479,8 @@ export class LockedCall implements Lender, LeasedCall {
 }
 
 /**
- * Tells whether two locks of a call are in the same database transaction, as with `typeormLock()`. Each lock has its own
- * `lease.transaction` object even then. So this maps each such object to the object of the first lock in that transaction.
+ * Used to find out whether two locks are in the same database transaction, as with `typeormLock()`. Comparing their `lease.transaction`
+ * objects doesn't work, because each lock gets its own. So each such object is mapped to the object of the transaction's first lock.
  */
 const firstInTransaction = new WeakMap<LeaseTransaction, LeaseTransaction>();
 const firstOf = (transaction: LeaseTransaction): LeaseTransaction =>

@@ -19,9 +19,10 @@ export class MultiKeyWaits implements LaterKeys {
   private current: TrackedLock | undefined;
 
   /**
-   * Returns undefined unless the call has further keys of `typeormLock()` directly after its first key of that strategy.
+   * Creates the tracker for a call in which `typeormLock()` will wait for several consecutive keys in one request. Returns undefined for
+   * any other call.
    *
-   * @param begin - lists the call as a waiter for a key
+   * @param begin - records that the call has begun to wait for a key
    */
   static of(
     { keysToTake, outer }: LockedCall,
@@ -32,8 +33,8 @@ export class MultiKeyWaits implements LaterKeys {
     const at = strategies.findIndex((strategy) => strategy.locksInTransaction === true);
     if (at < 0) return undefined;
     const later = new Map<string, CallKey>();
-    // Collects the keys that directly follow and have the same strategy. `typeormLock()` waits for them together. Keys behind a key of
-    // another strategy are left out, because taking them early would break the lock order, and could deadlock.
+    // Collects the consecutive keys of `typeormLock()`, which waits for them in one request. The loop stops at a key of another strategy.
+    // Taking any later key before that one would break the order in which all calls lock, and could deadlock.
     for (let next = at + 1; strategies[next] === strategies[at]; next += 1) {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
@@ -51,8 +52,8 @@ export class MultiKeyWaits implements LaterKeys {
   }
 
   /**
-   * Runs the request for the call's first key. Meanwhile the strategy tells {@link waitsFor} which of the call's keys it is waiting for.
-   * Tracking stops when the request ends, even if the strategy is still waiting, as after a timeout in an instrumentation hook.
+   * Runs the one request in which `typeormLock()` waits for several keys of a call. During the request, the strategy reports the key that
+   * it is waiting for to {@link waitsFor}. Reports after the end of the request, as after a timeout, are ignored.
    */
   async during<T>(first: TrackedLock, request: () => Promise<T>): Promise<T> {
     this.waits.set(this.first.key, (this.current = first));
@@ -72,14 +73,16 @@ export class MultiKeyWaits implements LaterKeys {
     this.calls.pause(current);
   }
 
-  /** If the request for the first key failed because of a later key, returns that later key. */
+  /**
+   * `typeormLock()` waits for several keys in the request for a call's first key. If the error is about one of the other keys, returns it.
+   */
   keyOf(error: unknown): CallKey | undefined {
     return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;
   }
 
   /**
-   * Lists the call as a waiter for a key again, after it has waited for another of its keys in between, and returns that entry. Undefined
-   * if the call has not waited for this key yet.
+   * Continues the statistics of a call's wait for a key, which were paused while the call waited for another of its keys. Returns the
+   * record of that wait, or undefined if the call has not waited for this key yet.
    */
   resume({ key }: CallKey): TrackedLock | undefined {
     const tracked = this.waits.get(key);

@@ -63,8 +63,8 @@ export class LockRuntime implements WaitPolicy {
     call.eventSource === undefined ? this.runOnce(call, work) : this.runEvent(call, work);
 
   /**
-   * Makes one attempt at a call. A call with `batch` joins a batch only if it {@link isOutermost}, and otherwise runs its `work`
-   * alone. This method is not async, because that would cost each waiting call several promises.
+   * Runs a locked call once, without the retries that event handlers get. A call with the option `batch` joins a batch, unless it is inside
+   * another lock or a transaction. This method is not async, because that would cost each waiting call several promises.
    */
   private runOnce<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
     const { executor } = this;
@@ -79,11 +79,11 @@ export class LockRuntime implements WaitPolicy {
   /** Runs the call of an event handler. An emitter doesn't send a rejected event again, so `EventWaits` may make several attempts. */
   private async runEvent<T>(call: CallSpec, work: () => Promise<T>): Promise<T> {
     const options = this.executor.optionsOf(call);
-    // The result is unused: this throws for an invalid key, before `EventWaits` chooses a strategy by the first key.
+    // Called only to validate the keys. An invalid key must throw here, before `EventWaits` uses it to choose a strategy.
     typedKeys(call);
     return this.eventWaits.run(call, {
-      // An event handler inside a transaction of `startTransaction()` must not wait for minutes, because the transaction occupies a
-      // connection even if it has no locks.
+      // Only an event handler outside all locks and transactions may wait minutes for its lock. A transaction of `startTransaction()` rules
+      // that out even if it has no locks, because it occupies a database connection.
       isOutermost: () =>
         this.isOutermost(call, options) &&
         !manualNodesAround(activeFrame()).some(({ isCertain }) => isCertain),
@@ -103,7 +103,7 @@ export class LockRuntime implements WaitPolicy {
     });
   }
 
-  /** Whether a call is inside no lock and no transaction. A transaction of `startTransaction()` counts only once it has a lock. */
+  /** Whether a call is outside all locks and transactions. A transaction of `startTransaction()` is ignored as long as it has no lock. */
   private isOutermost(call: CallSpec, options: ResolvedLockOptions): boolean {
     const { coordinator } = this.app;
     const isInside = (node: TreeNode): boolean =>
@@ -124,10 +124,10 @@ export class LockRuntime implements WaitPolicy {
   }
 
   /**
-   * Requests one lock from its strategy, with special rules for three kinds of calls:
-   * - An event handler waits longer, and retries: see `EventWaits`.
-   * - Any other call gets a shorter wait once the shutdown has begun.
-   * - A scheduled job may retry after a rejection if this server has reserved the run, because the other servers skip that run.
+   * Requests one lock from its strategy. Three kinds of calls are special:
+   * - An event handler waits longer than other calls, and retries: see `EventWaits`.
+   * - During the shutdown, any other call gets a shorter wait.
+   * - A scheduled job may retry if this server has reserved its current run, because no other server will do that run.
    */
   request(keyRequest: KeyRequest, send: SendRequest): Promise<StrategyLease> {
     if (keyRequest.wait !== undefined) return this.eventWaits.acquire(keyRequest.wait, keyRequest, send);

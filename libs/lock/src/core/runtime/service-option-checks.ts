@@ -76,12 +76,12 @@ export class ServiceOptionChecks {
   }
 
   /**
-   * Checks the option `transaction` for the methods that can't begin a transaction, such as `acquire` and `observe`. The option is accepted
-   * if there is a transaction anyway: from `typeormLock()`, or from an outer locked call.
+   * Throws if a method that can't begin a transaction, such as `acquire` or `observe`, is asked for one. The option `transaction` is
+   * accepted if there is a transaction anyway: from `typeormLock()`, or from an outer locked call.
    *
-   * @param written - the option `transaction` as the caller wrote it
-   * @param runsWork - whether the method takes a callback, as `observe` does. Then the module's default counts too.
-   * @throws {LockConfigurationError} the caller expects a transaction, and would get none.
+   * @param written - the option `transaction` as the application wrote it
+   * @param runsWork - whether the method takes a callback, as `observe` does. If so, the module's default for `transaction` is checked too.
+   * @throws {LockConfigurationError} the application expects a transaction, and would get none.
    */
   checkTransaction(call: CallSpec, written: LockOptions['transaction'], runsWork: boolean): void {
     const wanted = transactionOf(written ?? (runsWork && this.defaults?.transaction), this.defaults);
@@ -96,7 +96,7 @@ export class ServiceOptionChecks {
     );
   }
 
-  /** Whether the running code is inside a transactional call, and in a transaction of the wanted data source. */
+  /** Whether an outer locked call provides a transaction on the wanted data source. `true` stands for the default data source. */
   private joinsCaller(wanted: string | true): boolean {
     return (
       callsAround().some(hasTransaction) && this.coordinator.isActive(wanted === true ? undefined : wanted)

@@ -57,7 +57,7 @@ const realTimer = timer;
 /** Sleeps until either real time or a test's fake time has passed, so that a shutdown under fake timers doesn't hang. */
 const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(ms)]);
 
-/** What a Nest application adds to the shutdown. `createLocks` has none of these parts. */
+/** The parts that the shutdown must also stop in a Nest application. They are absent if the library is used through `createLocks()`. */
 interface ApplicationParts {
   readonly jobs?: {
     /**
@@ -143,28 +143,29 @@ export class Shutdown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // Waiting events are dropped after `eventTime`. An event that arrives in the last second of that time would hardly get to wait. So it
-    // is treated as an ordinary call instead, which may wait for a full second during the shutdown.
+    // Events that still wait for a lock `eventTime` from now are dropped. An event that arrives just before that moment would hardly get to
+    // wait. So in the last second, new events are treated as ordinary calls, which may wait a full second during the shutdown.
     events.acceptsUntil = drainingSince + eventTime - SHUTDOWN_STEP_TIMEOUT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, SHUTDOWN_STEP_TIMEOUT_MS);
     await this.waitWhile(hasOldWaiters, SHUTDOWN_STEP_TIMEOUT_MS);
-    // Rejects the ordinary calls that are still waiting, but only if there are any. `rejectWaiters` hits waiting event handlers too, which
-    // then retry, and lose their position in the store's queue.
+    // Rejects the calls that are still waiting for a lock. This is skipped if only event handlers wait, because `rejectWaiters` rejects
+    // those too. They would retry, but lose their place in the store's queue.
     if (hasOldWaiters()) {
       warnOfWaiters(waiting, drainingSince);
       strategies.rejectWaiters();
     }
-    // Waits until the jobs have begun whose scheduled time this server has already taken, because the other servers skip that time.
+    // This server may have reserved the current run of some scheduled jobs. Waits until those runs have begun, because no other server will
+    // do them.
     await this.waitFor(claims, holderTime);
-    // Waits for the rejected calls, which need time to leave the store's queue.
+    // Waits until the rejected calls have left the store's queue, and then until the running calls have released their locks.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
     // The records of jobs are written here, because the application may close the store's connection in its next hook.
     await this.waitFor(jobs?.flush(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
-    // While a message consumer is open, in-process events such as those of `@OnEvent` may wait only a second for their locks. Before Nest
-    // 12.7 (12.8 with a Socket.IO gateway), consumers close only after the last HTTP request, and that request may be awaiting such an
-    // event. Meanwhile the consumers keep fetching messages that may be lost.
+    // While a message consumer is open, in-process events (`@OnEvent`) are dropped after waiting one second for a lock. An HTTP request may
+    // be awaiting such an event. Before Nest 12.7 (12.8 with a Socket.IO gateway), consumers close only after the last request has ended.
+    // Until then, they keep fetching messages that may be lost.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true)
         events.dropInProcessEvents(performance.now() - SHUTDOWN_STEP_TIMEOUT_MS);
@@ -179,7 +180,7 @@ export class Shutdown {
     events.drop();
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
-    // Calls that began during the shutdown get one more second to finish, even if waiting for earlier calls has used up `shutdownTimeout`.
+    // The deadline for calls that began during the shutdown. They get up to one more second, even if `shutdownTimeout` is used up already.
     let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, SHUTDOWN_STEP_TIMEOUT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
@@ -199,8 +200,8 @@ export class Shutdown {
       const until = Math.min(began + followUpTime, latestEnd);
       while (this.waited < until && hasFollowUps()) {
         await this.waitWhile(hasFollowUps, until);
-        // The callbacks may have called locked methods, so those are awaited too. They may use the rest of the callbacks' time, or of
-        // `shutdownTimeout` if that ends later.
+        // The `afterCommit()` callbacks may have called locked methods, so the shutdown waits for those calls too. It waits until the
+        // callbacks' deadline (`until`), or until `shutdownTimeout` is over if that is later.
         lastCallsEnd = Math.max(lastCallsEnd, until);
         await finishLateCalls();
       }
@@ -215,7 +216,8 @@ export class Shutdown {
     warnOfHolders(holding);
     events.drops.close();
     await this.waitFor(jobs?.close(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
-    // The stores get at least half a second. The rest of the last second is for the application's own pools.
+    // Closes the stores, and waits for that for at least half a second. If the shutdown has used up its time, the other half of its last
+    // second is left for the application to close its own connection pools.
     const closed = strategies.close().finally(() => transactions?.close());
     await this.waitFor(
       closed,
@@ -243,15 +245,16 @@ export class Shutdown {
     try {
       return await send({ ...request, waitTime }).catch((error: unknown) => {
         if (!(error instanceof LockShutdownError)) throw error;
-        // A call that began during the shutdown retries once after a `LockShutdownError`. The shutdown's `rejectWaiters` rejects all
-        // waiters, but is meant only for the calls that were waiting before.
+        // Retries once after a `LockShutdownError`. The shutdown rejects all waiting calls at one point, in order to end the waits that
+        // began before the shutdown. This call began later, so it may use the rest of its time.
         return send({ ...request, waitTime: Math.max(0, endsAt - performance.now()) });
       });
     } catch (error) {
       const isCutShort = error instanceof LockBusyError && waitTime < request.waitTime;
-      // Two errors are replaced by a `LockShutdownError`. One is a timeout of a wait that the shutdown has shortened. The other is an
-      // unavailable store: Nest may just have closed the database, and `whenUnavailable: 'run'` must not run the method without its lock
-      // then.
+      // Throws a `LockShutdownError` instead of the original error in two cases:
+      // - The wait timed out, but only because the shutdown had shortened it.
+      // - The store is unavailable. Nest may just have closed the database, and `whenUnavailable: 'run'` must not run the method unlocked
+      //   then.
       throw isCutShort || error instanceof LockUnavailableError ? refusal : error;
     }
   }
@@ -278,13 +281,13 @@ const isOrdinary = ({ keyRequest }: TrackedLock): boolean => keyRequest.wait ===
 const isEvent = ({ keyRequest }: TrackedLock): boolean => keyRequest.call.eventSource !== undefined;
 
 /**
- * Returns a function that tells whether any call that is in the list at this moment is still there. Calls that are added later, and calls
- * that have lost their locks, don't count.
+ * Returns a function that tells whether any of the calls now in the list is still in it, so that the shutdown can wait for them. The
+ * function ignores calls that are added later, have lost their locks, or fail the filter `counts`.
  */
 function anyOf(list: CallList, counts?: (call: TrackedLock) => boolean): () => boolean {
   const now = performance.now();
   return () => {
-    // The list is sorted by age, so the loop can stop at the first newer call.
+    // The list has the oldest call first, so the loop can stop at the first call that was added after `now`.
     for (let call = list.first; call !== undefined && call.since <= now; call = call.next) {
       if (!call.isLost && counts?.(call) !== false) return true;
     }

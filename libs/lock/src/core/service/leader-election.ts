@@ -90,8 +90,8 @@ export class LeaderElection {
   async run(): Promise<void> {
     const { withdrawal: signal, quotedKey } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
-    // Every leader's call has the label `LockService.lead`, even with `@Leader`, so its ordinary lock events have that label too. Lists of
-    // locks recognize a leader by the label, also in other processes. They get the name of a `@Leader` method from `method`.
+    // Lists of locks recognize a leader by the label `LockService.lead`, even across processes. So a `@Leader` method uses that label too,
+    // also in its ordinary lock events. The method's own name is passed in `method`.
     const call = {
       keys: [key],
       label: LEADER_LABEL,

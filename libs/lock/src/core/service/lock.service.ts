@@ -58,7 +58,7 @@ export interface LeadOptions {
    */
   readonly ttl?: number;
   /**
-   * How long to wait before applying again, after the work failed, the lock was lost or the store could not be reached.
+   * How long to wait before trying to become the leader again, after the work failed, the lock was lost or the store could not be reached.
    *
    * @defaultValue 1000
    */

@@ -15,8 +15,8 @@ export function observeLocked<T>(executor: LockExecutor, call: CallSpec, stream:
   const { subscriber } = stream;
   const outer = lockTransactionAround();
   const work = async (lease: Lease): Promise<void> => {
-    // A stream must not have a transaction of its own, because a subscriber could cut it off halfway. So this throws if the stream's lock
-    // has begun one, as `typeormLock()` does. An outer locked call's transaction is fine, because that call ends it.
+    // Throws if taking the stream's lock has begun a transaction, as `typeormLock()` does. A subscriber could unsubscribe at any moment,
+    // and cut that transaction off halfway. The transaction of an outer locked call is fine, because the outer call ends it.
     if (![undefined, outer].includes(lockTransactionAround())) throw noStreamInTransaction(call.label);
     await drain(stream, lease);
   };

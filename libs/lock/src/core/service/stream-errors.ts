@@ -18,8 +18,8 @@ export function lockTransactionAround(): TransactionScope | undefined {
 }
 
 /**
- * The error for a stream inside a lock's transaction. An endless stream ends only when its client disconnects, which looks the same as a
- * transfer that was cut off halfway. So neither a commit nor a rollback would always be right.
+ * The error for a stream whose lock has a database transaction. When the client disconnects, the library can't tell whether an endless
+ * stream has ended normally, or a transfer was cut off. So it can't choose between commit and rollback.
  */
 export function noStreamInTransaction(label: string): LockConfigurationError {
   return new LockConfigurationError(

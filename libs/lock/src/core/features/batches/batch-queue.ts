@@ -28,8 +28,8 @@ export interface StoreRequest {
   readonly at: number;
   readonly waitTime: number;
   /**
-   * Whether this request may still be waiting when the `waitTime` of a call that was queued earlier is over. A timer must then reject that
-   * call, because the store's response would come too late.
+   * Whether some queued calls may reach the end of their `waitTime` before this lock request does, because they arrived before it was sent.
+   * A timer must then reject those calls.
    */
   readonly outlastsCalls: boolean;
 }
@@ -69,11 +69,11 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Decides how long the next lock request for the queued calls waits. Normally that is a whole `waitTime`, because a series of short
-   * requests would never reach the head of the store's queue.
+   * Plans the next lock request, which is sent once for all queued calls. Normally the request waits for a whole `waitTime`, because short
+   * requests would keep losing their place in the store's queue.
    *
-   * During an outage, the request waits only until the oldest call's time is over. That call needs the store's response by then, to know
-   * whether it fails as busy or as unavailable.
+   * During an outage of the store, the request ends when the oldest call's `waitTime` does. The store's response then tells whether that
+   * call fails as busy or as unavailable.
    */
   request(now: number): StoreRequest {
     const { lastResponse, waitTime } = this;
@@ -92,24 +92,24 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Called when the store has rejected the lock request for the queued calls. Removes and returns the calls that fail with it. A call that
-   * could wait longer than the request did stays queued for the next request.
+   * Called when the store has rejected the one lock request that was sent for all queued calls. Removes and returns the calls that must
+   * fail now. Calls that have `waitTime` left stay queued for the next request.
    */
   refused(request: StoreRequest, now: number, isUnavailable: boolean): readonly Call[] {
     const { waitTime } = this;
     this.lastResponse = isUnavailable ? 'unavailable' : 'answered';
     const latest = request.waitTime === waitTime ? request.at : request.at + request.waitTime - waitTime;
-    // A call with `waitTime: 0` that arrived after the request was sent doesn't fail. It gets a new request, because the lock may have
-    // become free before the call arrived.
+    // A call with `waitTime: 0` stays queued if it arrived after the rejected request was sent. The lock may have become free in between,
+    // so the call deserves a request of its own.
     return this.take(({ since }) => since <= latest || (waitTime > 0 && since + waitTime <= now));
   }
 
-  /** Removes and returns the calls that were queued before the request, and whose `waitTime` is over. */
+  /** Removes and returns the calls whose `waitTime` is over. Calls that arrived after the given lock request was sent stay queued. */
   expired(request: StoreRequest, now: number): readonly Call[] {
     return this.take(({ since }) => since <= request.at && since + this.waitTime <= now);
   }
 
-  /** Whether the queue still has calls that arrived before the given lock request was sent. */
+  /** Whether any queued call arrived before the given lock request was sent. Such a call can time out before the request does. */
   hasCallsBefore(request: StoreRequest): boolean {
     const [oldest] = this.calls;
     return oldest !== undefined && oldest.since <= request.at;
@@ -140,9 +140,9 @@ export function runsOf<Call extends BatchCandidate>(
 }
 
 /**
- * Returns a function that is given the queued calls in order, and tells whether each still fits into a batch of `maxItems` items. The first
- * call always fits, because a call's list is never split. A call with an empty list is treated like any other, so the method runs for it
- * even if no other call waits.
+ * Returns a filter that fills one batch: it is given the queued calls in order, and accepts them while their items total at most
+ * `maxItems`. The oldest call is accepted even if it has more items, because its list is never split. Calls with an empty list are accepted
+ * too, so the method may run with no items.
  */
 function joinsRun(maxItems: number): (call: BatchCandidate) => boolean {
   let [calls, count] = [0, 0];
@@ -171,7 +171,10 @@ export function kindOf(
   return kind;
 }
 
-/** The text of an argument that is compared by value. Undefined for an argument that is compared by identity. */
+/**
+ * Converts an argument to text, to find out whether two calls have equal arguments and may share a batch. Returns undefined for an argument
+ * that is compared by identity, such as an object.
+ */
 function textOf(value: unknown): string | undefined {
   switch (typeof value) {
     case 'string':
@@ -184,7 +187,8 @@ function textOf(value: unknown): string | undefined {
     case 'undefined':
       return String(value);
     case 'symbol': {
-      // A symbol from `Symbol.for()` can't be a key of a WeakMap, so it is compared by its name.
+      // Symbols are normally compared by identity, through a WeakMap. A symbol from `Symbol.for()` can't be a WeakMap key, so its name is
+      // used.
       const name = Symbol.keyFor(value);
       return name === undefined ? undefined : `@${JSON.stringify(name)}`;
     }

@@ -58,8 +58,8 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   }
 
   /**
-   * Emits the lock events of a call that got no lock, and rejects its wait. If {@link part} is set, the events say that the method runs
-   * anyway, because of `whenUnavailable: 'run'`.
+   * Fails this call's wait for the lock, and emits the lock events for that. With `whenUnavailable: 'run'`, the call may already be in a
+   * batch that runs without the lock ({@link part} is set), and the events then say so.
    */
   refused(error: unknown): void {
     const { reports } = this;
@@ -124,8 +124,9 @@ export class SharedRun {
   }
 
   /**
-   * Returns the error for one caller of a failed batch. A `LockLostError` carries the method's result, and each caller may see only its own
-   * part. If the error comes from a nested call, its result may concern the items of all callers, so that result is left out.
+   * Returns the error for one of the callers whose shared batch has failed. A `LockLostError` carries the method's results for all callers,
+   * so each caller gets a copy with only its own results. The result in a nested call's `LockLostError` can't be split in that way, and is
+   * left out.
    */
   private errorOfPart(error: unknown, from: number, to: number): unknown {
     if (!(error instanceof LockLostError) || error.result === undefined || this.calls.length === 1)

@@ -22,10 +22,10 @@ export interface BatchParts {
 }
 
 /**
- * Queues the calls of methods with `batch`, and runs them together. `batch-queue.ts` decides which call joins which run.
+ * Implements the option `batch`: queues the calls of a method, and serves many of them with one run of the method. `batch-queue.ts` decides
+ * which calls run together.
  *
- * A run counts as one call for `holdAtLeast`, `holdAtMost`, `limit` and `TestLocks.log`, because the run takes the lock, and not its
- * callers.
+ * Each run takes the lock once. So `holdAtLeast`, `holdAtMost`, `limit` and `TestLocks.log` see one call per run.
  */
 export class Batches {
   private readonly logger = new Logger('DistributedLock');
@@ -91,8 +91,8 @@ export class Batches {
 }
 
 /**
- * Queues a call through the instrumentation's `wait()`. If that hook rejects the call or times it out, the call leaves its queue, so that
- * its items don't run. Resolves to the error if there is one.
+ * Queues a call for a batch, inside the instrumentation's `wait()` hook. If the hook rejects or times out, the call is removed from the
+ * queue, so that its items are not processed. Resolves to the error, or to undefined if the wait succeeded.
  */
 async function joinInstrumented(
   instrumentation: LockInstrumentation,
@@ -207,8 +207,8 @@ class BatchScheduler {
     if (isUnavailable && this.options.whenUnavailable === 'run')
       for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
     for (const [index, call] of calls.entries()) {
-      // A `LockBusyError` says how long its call has waited. The store's error has the duration of the batch's request, so each call that
-      // has waited for a different time gets a new error.
+      // A `LockBusyError` reports how long a call has waited. The store's error has the duration of the one request that was sent for all
+      // queued calls. Calls that have waited for a different time get an error of their own.
       const isOwn = !(error instanceof LockBusyError) || (index === 0 && !request.outlastsCalls);
       call.refused(isOwn ? error : this.busy(call, error));
     }
@@ -221,8 +221,8 @@ class BatchScheduler {
   }
 
   /**
-   * Called when the store has granted or rejected the lock. Schedules the next lock request if calls are still queued, and otherwise closes
-   * the queue. This must happen before any listener or method runs, because those may add new calls.
+   * Called when the store has responded to the lock request for the queued calls. Schedules the next request, or closes the queue if it is
+   * empty. This must run before any event listener or locked method does, because those may queue new calls.
    */
   private afterResponse(): void {
     clearTimeout(this.timer);
@@ -232,8 +232,8 @@ class BatchScheduler {
   }
 
   /**
-   * Starts a timer that rejects each call at the end of its own `waitTime`, for the calls that would time out before the shared request
-   * does.
+   * Starts a timer that rejects each queued call when its own `waitTime` is over. All queued calls share one lock request, which may wait
+   * longer than the older calls are allowed to.
    */
   private scheduleExpiry(request: StoreRequest): void {
     const { queue, controller } = this;
@@ -245,8 +245,8 @@ class BatchScheduler {
       this.closeIfEmpty();
       for (const call of calls) call.refused(this.busy(call));
     };
-    // After the process was paused, Node runs timers before it reads a grant that has already arrived. `setImmediate` lets the grant go
-    // first.
+    // After a pause of the process, Node runs overdue timers before it reads the store's response, which may grant the lock. `setImmediate`
+    // lets that response be read first, so that the calls don't time out needlessly.
     this.timer = setTimeout(() => setImmediate(expire), Math.max(0, queue.deadline - performance.now()));
   }
 

@@ -25,8 +25,8 @@ import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/heap-monito
 import type { CallSpec } from '../../call/call-spec.js';
 
 /**
- * How many more events the handlers of message brokers may keep waiting when the heap is full, per MB of the heap limit. A waiting event
- * takes about 12 KB.
+ * When waiting events have filled the heap, events from message brokers may still wait. This is the size of their reserve, in events per MB
+ * of the heap limit. A waiting event takes about 12 KB.
  */
 const RESERVE_PER_MB = 8;
 
@@ -40,9 +40,9 @@ const MAX_TRIES = 300;
 const MIN_MEASURED_EVENTS = 20;
 
 /**
- * The heap counts as full if the waiting events would use this fraction of the free heap once they get their locks. After an outage, all
- * waiting keys get their locks at once, which takes 2 to 4 KB more per key. The limit is below four fifths, where V8 ends a process that
- * keeps collecting garbage.
+ * No more events may wait once the waiting events would need this fraction of the free heap after getting their locks. A granted lock takes
+ * 2 to 4 KB more, and after an outage all locks are granted at once. The fraction is below 4/5, at which V8 ends a process that keeps
+ * collecting garbage.
  */
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
@@ -54,8 +54,8 @@ export class Backlog {
   /** The number of waiting events for each handler of a message broker, by the handler's label. */
   private readonly ofBrokers = new Map<string, number>();
   /**
-   * A snapshot of the counts of waiting events, in total and per broker handler, from just before the heap began to fill. Comparing it with
-   * the current counts shows which handler has filled the heap.
+   * How many events were waiting just before the heap began to fill: in total, and for each handler of a message broker. A comparison with
+   * the current numbers shows which handler has filled the heap.
    */
   private before = { size: 0, ofBrokers: new Map<string, number>() };
   /** The number of waiting events for each normalized key. */

@@ -83,9 +83,9 @@ function concurrencyOf(host: { readonly worker?: { readonly concurrency?: number
 }
 
 /**
- * Whether a BullMQ job that got no lock must be put back into its queue. A repeating job is not, because it comes again by itself, and its
- * repeats would pile up. BullMQ itself retries a job with `attempts`, but behind newer jobs. So such a job is put back only if the order of
- * the jobs matters.
+ * Whether a BullMQ job that got no lock must be put back into its queue.
+ * - A repeating job is never put back, because it comes again by itself, and its repeats would pile up.
+ * - A job with the option `attempts` is retried by BullMQ, but behind newer jobs. So it is put back only if the order of the jobs matters.
  */
 function mustGoBack(
   { opts, repeatJobKey, attemptsStarted = Infinity }: QueueJob,

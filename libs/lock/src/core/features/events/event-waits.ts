@@ -93,8 +93,8 @@ export class EventWaits {
     const wait = this.waitOf(call);
     let hasBegun = false;
     /**
-     * What the free heap allows this event: to wait for its lock, to request the lock once without waiting, or nothing. Undefined while the
-     * event is treated as an ordinary call.
+     * Whether there is enough memory for this event to wait for its lock: `enough`, `one try` without waiting, or `none`. Undefined while
+     * the event doesn't get an event handler's long wait, as inside another lock.
      */
     let admission: Admission | undefined;
     const begin = (): void => {
@@ -102,8 +102,8 @@ export class EventWaits {
       hasBegun = true;
       this.queuesOf(wait).noteSuccess();
     };
-    // Whether the event may start the long wait of an event handler. It may not while it is inside another lock, and then waits as briefly
-    // as an ordinary call. Each attempt checks again, because the outer lock may have ended meanwhile if the event was not awaited.
+    // Event handlers may wait minutes for a lock, but not while they are inside another lock or a transaction. This checks whether the long
+    // wait may begin. Each attempt checks again, because the outer lock may end before an un-awaited handler does.
     const mayJoin = (): boolean =>
       admission === undefined && wait.since <= this.acceptsUntil && runner.isOutermost();
     for (let now = wait.since; ; now = performance.now()) {
@@ -130,13 +130,13 @@ export class EventWaits {
   }
 
   /**
-   * Acquires one lock for an event handler, and retries while the event has time left.
+   * Acquires one lock for an event handler, and retries until the event's waiting time is used up.
    *
-   * A handler with several keys keeps the locks that it already has meanwhile. With `typeormLock()`, it instead releases them and starts
-   * again every five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
+   * A handler with several keys keeps its earlier locks during this wait. With `typeormLock()`, it releases them and starts again every
+   * five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
    *
-   * A retry can change the order of events. With `redisLock()`, the events of all processes queue in Redis, and an event that retries after
-   * an error of Redis can lose its position.
+   * A retry can reorder events. With `redisLock()`, for example, an event that retries after an error loses its place in the queue in
+   * Redis.
    */
   async acquire(
     wait: EventWait,
@@ -164,9 +164,9 @@ export class EventWaits {
         return await send({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
-        // If the module's default is `whenUnavailable: 'run'`, an outage is not retried: the executor catches this error, and runs the
-        // method without its lock. `hasResponded` stays true on purpose. The events that were held back during the outage then retry, and
-        // run too.
+        // With the module default `whenUnavailable: 'run'`, an event doesn't retry in an outage. The error is thrown, and the executor runs
+        // the method without its lock. `hasResponded` stays true on purpose: that wakes the events which are queued behind this one, so
+        // that they can run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
         hasResponded = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
@@ -176,8 +176,9 @@ export class EventWaits {
         parked = isPatient ? queues.park(wait, endsAt) : undefined;
       } finally {
         queues.delete(key, attempt);
-        // If this request was the test of whether the store is back (a probe), its result is reported in a later microtask, once this event
-        // is in its key's queue again. Otherwise the later events for the key would be woken before this one.
+        // A probe is a request that tests whether the store is back after an outage, and its result can wake the queued events. The result
+        // is reported in a later microtask, when this event is back in its queue. Otherwise newer events for the same key would overtake
+        // this event.
         if (isProbe) void Promise.resolve().then(() => queues.probed(hasResponded));
       }
     }
@@ -222,8 +223,8 @@ export class EventWaits {
    * joins no batch, because the later calls of that batch would inherit its `waitTime: 0`.
    */
   private asOneTry(call: CallSpec, wait: EventWait): CallSpec {
-    // The handler would normally wait for a busy lock, but now can't. So a busy lock gives an error here, whatever `whenBusy` says.
-    // Otherwise the event could be skipped silently.
+    // The heap is too full for this event to wait. If the handler would normally wait, a busy lock gives an error whatever `whenBusy` says,
+    // so that the event is not dropped silently.
     const waits = resolveLockOptions(call.options, this.defaults).waitTime > 0;
     const whenBusy = waits ? (): Promise<never> => Promise.reject(noRoom(wait)) : call.options.whenBusy;
     const options = { ...call.options, waitTime: 0, whenBusy };
@@ -238,8 +239,8 @@ export class EventWaits {
     if (this.isOver(wait)) return false;
     if (!(error instanceof LockShutdownError))
       return wait.isPatient && isTransient(error) && endsAt - performance.now() > MIN_RETRY_MS;
-    // An event retries after its first `LockShutdownError`. Early in the shutdown, the strategy rejects all waiting calls, although event
-    // handlers may wait longer. A second `LockShutdownError` means that the strategy has closed.
+    // An event retries after its first `LockShutdownError`, but not after a second one. The first comes early in the shutdown, when the
+    // strategy rejects all waiting calls, and event handlers still have time. The second means that the strategy has closed.
     const isFirst = !wait.wasRejected;
     wait.wasRejected = true;
     return isFirst;
@@ -257,8 +258,8 @@ export class EventWaits {
 function withWait(call: CallSpec, wait: EventWait, maxWait: number, now: number): CallSpec {
   if (!wait.isPatient) return { ...call, wait };
   const left = Math.max(0, maxWait - (now - wait.since));
-  // The event waits for the time that it has left. With the option `batch`, it gets the full `maxWait` instead, because one call's options
-  // apply to all calls in a batch.
+  // Sets `waitTime` to what is left of the event's total waiting time (`maxWait`). With the option `batch`, the full `maxWait` is used,
+  // because this call's options may be applied to newer calls in the same batch.
   return {
     ...call,
     wait,

@@ -59,8 +59,8 @@ export function asListeners<T>(event: readonly unknown[], emit: () => T): T {
 }
 
 /**
- * Wraps `emitAsync()`. If a listener makes a locked call after `emitAsync()` has settled, that call is treated as if `emit()` had been
- * used.
+ * Wraps `emitAsync()`, and records that the emitting code awaits the listeners, so that they may reuse its locks at once. A locked call
+ * that a listener makes after `emitAsync()` has settled must wait for the emitting code, as after `emit()`.
  */
 export function asAwaitedListeners(event: readonly unknown[], emit: () => unknown): unknown {
   const frame = frameOfSender();
@@ -94,14 +94,14 @@ export function waitForSender(
     const strategy = strategyOf(typed);
     const lender = lenderOf(call.outer, strategy, key);
     if (own.some((node) => node === lender?.owner)) continue;
-    // The listener waits only for the innermost method or transaction that has the key, among those around the code that emitted the event.
-    // Afterwards this function is called again, and finds the ones further out.
+    // Walks outwards from the code that emitted the event, and makes the listener wait for the first method or transaction that holds the
+    // key. After that wait, this function is called again, and finds any holder further out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
       const blocker = blockingSenderAt(frame, strategy, key, given);
       if (blocker !== undefined) return waitFor(blocker, call, typed, own);
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
-      // Walks outwards from the code that emitted the event, and makes the listener wait for the first method or transaction that holds the
-      // key. After that wait, this function is called again, and finds any holder further out.
+      // If this transaction was passed in the event or in the listener's arguments, the listener wants to use it. So the listener must not
+      // wait for a method outside the transaction, because the transaction would be over by the time that method ends.
       if (
         isAmong(frame.transaction, given) ??
         coordinator.findTransactionByHandle(given) === frame.transaction
@@ -191,7 +191,7 @@ function waitFor(
   const wait = { blockers: () => [blocker.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
   void blocker.end.then(() => (clearTimeout(timer), own.forEach(({ waits }) => waits?.delete(wait))));
-  // Calling `outsideLocks()` has a side effect: MikroORM forgets the transaction in which the event was emitted. That transaction is
-  // committed by now, and would reject the listener's queries.
+  // The empty `outsideLocks()` is called for its side effect: MikroORM forgets the transaction in which the event was emitted. That
+  // transaction is committed by now, and would reject the listener's queries.
   return blocker.end.then(() => outsideLocks(() => undefined));
 }

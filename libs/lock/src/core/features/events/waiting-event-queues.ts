@@ -15,8 +15,8 @@
 import type { EventWait } from '../../call/call-spec.js';
 
 /**
- * After the store has rejected an event, the delay before a request tests whether the store is back. The delay doubles with each test, and
- * is reset once an event handler's method begins.
+ * While the store is down, one waiting event at a time tests whether it is back. This is the first delay between those tests. The delay
+ * doubles up to `MAX_PAUSE_MS`, and is reset when an event handler runs again.
  */
 const MIN_PAUSE_MS = 50;
 const MAX_PAUSE_MS = 1_000;
@@ -55,8 +55,8 @@ interface PausedQueue {
 export class EventQueues {
   private readonly attempts = new Map<string, Set<Attempt>>();
   /**
-   * For each key whose request the store has rejected, the events that are held back until the store responds again. The first key in the
-   * map sends the next request that tests the store.
+   * The events that are held back during an outage of the store, in one queue per key. The keys take turns in testing whether the store is
+   * back, in the order of this map.
    */
   private readonly paused = new Map<string, PausedQueue>();
   /**
@@ -114,7 +114,7 @@ export class EventQueues {
     if (this.paused.size === 0) this.nextPause = MIN_PAUSE_MS;
   }
 
-  /** Rejects the events that pass `isOver`, whether they are waiting in the strategy, or are held back here during an outage. */
+  /** Fails the waiting events for which `isOver` returns true: both those with a pending lock request, and those held back by an outage. */
   interrupt(reason: Error, isOver: (wait: EventWait) => boolean): void {
     for (const attempts of this.attempts.values())
       for (const { wait, controller } of [...attempts].reverse()) if (isOver(wait)) controller.abort(reason);
@@ -173,7 +173,9 @@ export class EventQueues {
     oldest.wake('probe');
   }
 
-  /** Fails the held-back events that pass `isOver` with the store's last error, and deletes the queues that are then empty. */
+  /**
+   * Gives up on events that are held back during an outage: each event for which `isOver` returns true fails with the store's last error.
+   */
   private refuse(isOver: (event: Parked) => boolean): void {
     for (const [key, { parked, failure }] of this.paused) {
       for (const event of parked) {

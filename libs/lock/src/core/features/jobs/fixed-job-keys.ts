@@ -11,7 +11,7 @@ const MAX_FIXED_KEYS = 100;
 export class FixedKeys {
   private readonly keys = new Set<string>();
 
-  /** Records the keys of a run, and returns whether they all count as fixed. */
+  /** Remembers the keys of one run of a job, up to a limit. Returns true if all of them are remembered, and so are assumed to recur. */
   note(keys: readonly string[]): boolean {
     for (const key of keys) {
       if (this.keys.size < MAX_FIXED_KEYS && !isOverlong(key)) this.keys.add(key);

@@ -40,8 +40,8 @@ export type JobEventPayload =
 export type JobEvent = JobEventPayload & {
   readonly job: JobName;
   /**
-   * The schedules of this process's other jobs with the same key. If such a job has the same method name too, this list keeps its record
-   * from being mistaken for this job's.
+   * The schedules of the other jobs in this process that use the same lock key. A record is found by its schedule, or else by the method's
+   * name. The search by name skips these schedules, because their records belong to other jobs.
    */
   readonly siblings: readonly string[];
   readonly at: number;
@@ -55,8 +55,8 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  // Creates the job's record if there is none. `usedUntil` is set to now, so that the option `catchUp` runs no earlier scheduled time. The
-  // event's own time would be too early: the store may have lost its data since the event, and a run from that period would be repeated.
+  // Creates the job's record if there is none. `usedUntil` is set to now, so that the option `catchUp` makes up for no run before now. The
+  // record may be missing because the store has lost its data, and those runs may have happened already. So even `event.at` is too early.
   const old = found ?? {
     ...job,
     since: event.at,
@@ -137,8 +137,8 @@ function resumed(job: StoredJob, { at, next }: JobEvent): StoredJob {
 }
 
 /**
- * Updates a job's record when a server has started a scheduled run. The run shows that the job is not stopped after all, and which schedule
- * that server uses.
+ * Updates a job's record when a server has started a scheduled run. Such a run proves that the job is active, even if the record says that
+ * it is stopped. It also shows which schedule is in use.
  */
 function afterFiring(old: StoredJob, event: JobEvent, { tick, startedAt }: StoredRun): StoredJob {
   const job = startedAt > old.since + ROLLOUT_MS ? rescheduled(old, event) : old;
@@ -160,8 +160,8 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
-    // Moves `due`, the first scheduled time that has not run yet, past the runs that have ended. An active run doesn't count, because it
-    // may still be waiting for the lock, and may end up being skipped.
+    // `due` is the first scheduled time that has not run yet, so it moves past each run that has ended. An active run doesn't move it,
+    // because that run may still be waiting for the lock, and may yet be skipped.
     due: all.reduce((due, each) => (isAlive(each, now) ? due : laterOf(due, each.next)), job.due),
     runs: all.filter((each) => each === ended || active.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,
@@ -169,8 +169,8 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
 }
 
 /**
- * Removes a run from the job's record after the run was skipped because the lock was busy. If another run of the same job held the lock,
- * the skipped time counts as done. Otherwise it still counts as not run.
+ * Removes a run from the job's record, because the run was skipped for a busy lock. If another run of the same job held the lock, the skip
+ * is normal, and the job is not overdue. Otherwise the skipped time stays in the record as not run.
  */
 function withoutRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const runs = job.runs.filter(({ id }) => id !== run.id);

@@ -7,8 +7,8 @@ import { dueOf, isAlive, type Clocks, type StoredJob, type StoredRun } from './s
 import { MAX_CLOCK_ERROR_MS, type Due } from './tick.js';
 
 /**
- * A job counts as overdue if it has no run this long after a scheduled time. For the same time, a server retries taking the lock for that
- * scheduled time.
+ * A job is reported as overdue if no run has begun this long after a scheduled time. This is also how long a server keeps trying to reserve
+ * that run, if its first try fails.
  */
 export const OVERDUE_AFTER_MS = 60_000;
 
@@ -24,9 +24,9 @@ function awaitedTick(job: StoredJob): Due | null {
 }
 
 /**
- * Estimates the current time on the servers that run the job. The estimate comes from the store's clock, because this process's clock may
- * be wrong. But it is never more than the tolerated clock error behind this process's clock. A larger gap means that the store's clock has
- * fallen behind.
+ * Estimates what the clocks of the job's servers show now. The estimate is based on the store's clock, because this process's clock may be
+ * wrong. If the estimate is more than `MAX_CLOCK_ERROR_MS` behind this process's clock, the store's clock is the wrong one, so the gap is
+ * capped.
  */
 function serverTimeOf({ skew }: StoredJob, now: Clocks): number {
   return Math.max(now.store - skew, now.own - MAX_CLOCK_ERROR_MS);

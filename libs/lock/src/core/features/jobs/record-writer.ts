@@ -26,7 +26,7 @@ export class RecordWriter {
   private readonly waiting = new Map<string, JobEvent>();
   /** Resolves when the latest write has succeeded or failed. */
   private last: Promise<unknown> = Promise.resolve();
-  /** The next write, which waits for the running one. All new events share it. */
+  /** The next write of the job's record, which begins when the running write has ended. It includes all updates queued until then. */
   private queued: Promise<KeyRecords> | undefined;
   private retry: NodeJS.Timeout | undefined;
   private pause = MIN_PAUSE_MS;
@@ -54,8 +54,9 @@ export class RecordWriter {
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    // Normally a newer event replaces a queued one with the same topic. A `skipped` event must not be replaced: the record may show its run
-    // as started, and only this event corrects that. So its topic is the run's id, unless too many events are queued.
+    // A queued update is normally replaced by a newer one with the same `topic`. A `skipped` update must not be replaced, because the
+    // stored record may show its run as started, and nothing else corrects that. So it gets a unique topic, the run's id, unless too many
+    // updates are queued.
     const topic =
       event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);
@@ -65,12 +66,12 @@ export class RecordWriter {
     await this.flush();
   }
 
-  /** Tries to write the waiting events. Never rejects. */
+  /** Tries to write the queued updates of the job's record to the store. Never rejects. */
   async flush(): Promise<void> {
     if (this.waiting.size > 0) await this.read().catch(() => undefined);
   }
 
-  /** Writes the queued events to the store, and resolves to the current records of all jobs with this job's key. */
+  /** Writes the queued updates of this job's record, and resolves to the current records of all jobs that use the same lock key. */
   read(): Promise<KeyRecords> {
     if (this.queued !== undefined) return this.queued;
     const queued = this.last.then(() => this.write());
@@ -124,7 +125,7 @@ export class RecordWriter {
   }
 }
 
-/** Groups the events that replace each other: of two queued events with the same topic, the record needs only the newer one. */
+/** Returns the name under which an update of a job's record is queued. A newer update with the same name replaces the older one. */
 function topicOf(event: JobEvent): string {
   if (event.kind !== 'run') return event.kind;
   return event.run.endedAt === undefined ? event.run.id : event.run.outcome;

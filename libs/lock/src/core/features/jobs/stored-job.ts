@@ -26,15 +26,15 @@ export interface StoredRun extends Pick<JobRun, 'server' | 'outcome' | 'error'> 
   readonly startedAt: number;
   readonly endedAt?: number;
   /**
-   * The job's next scheduled time, as of the last time that this run was written to the record. Null if the schedule has no further time.
-   * Absent for a run that a test has started with `fireTick`.
+   * The scheduled time that follows this run, as known when the run was last saved. Null if the schedule has no further time. Absent if a
+   * test has started the run with `fireTick`.
    */
   readonly next?: Due | null;
-  /** For a running run: the time at which it counts as interrupted unless it writes again, by the store's clock. */
+  /** An active run saves itself regularly to show that it is alive. After this time, by the store's clock, it is shown as interrupted. */
   readonly aliveUntil?: number;
   /**
-   * If the run is still going at this time, its job counts as overdue. Absent if the job has `holdAtMost`, or no next scheduled time. A
-   * stored record may also lack the field.
+   * The job is reported as overdue if this run is still going at this time. Absent if the job has `holdAtMost`, or has no next scheduled
+   * time. It may also be missing from a record that is read from the store.
    */
   readonly overdueAt?: number;
 }
@@ -50,8 +50,8 @@ export interface StoredJob extends JobName {
   /** Since when the job has had this schedule. */
   readonly since: number;
   /**
-   * The job's first scheduled time that has not run yet, or null if there is none. The `next` of a run may be later, so read this through
-   * {@link dueOf}.
+   * The job's first scheduled time that has not run yet, or null if there is none. This field ignores runs that are still active, so read
+   * it through {@link dueOf}, which includes them.
    */
   readonly due: Due | null;
   /** Scheduled times up to this one are never run late by the option `catchUp`. */

@@ -9,7 +9,7 @@ import { HELD_AT_LEAST, type LockStrategy } from '../../../contracts/lock-strate
  */
 export interface Tick {
   readonly at: number;
-  /** When the scheduler fires next. The same as `at` for a job that runs once. */
+  /** The job's next scheduled time after `at`. Equal to `at` for a job that runs only once. */
   readonly until: number;
 }
 
@@ -18,8 +18,8 @@ export interface Due {
   readonly at: number;
   readonly tick: Tick;
   /**
-   * True for `@Interval`, where each run has a time slot instead of an exact time. Another server may fire the same run at any other moment
-   * until `tick.until`.
+   * True for `@Interval`. Each server's interval timer fires at a different moment, so a run belongs to a period instead of an exact time.
+   * Any server may start that run until `tick.until`.
    */
   readonly isSlot?: boolean;
 }
@@ -31,9 +31,11 @@ export interface Due {
 export const MAX_CLOCK_ERROR_MS = 600_000;
 
 /**
- * The key that a server locks to claim one scheduled time of a job, so that no other server runs it. Processes of all releases must agree
- * on this format. `until` tells apart an hourly and a daily job with the same key. If the result would be too long, the job's key is
- * replaced by its hash.
+ * Returns the key that a server locks to reserve one scheduled run of a job, so that no other server runs it. The format must never change,
+ * because old and new releases run side by side.
+ *
+ * `until`, the next scheduled time, tells apart an hourly and a daily job with the same key. If the result would be too long, the job's key
+ * is hashed.
  */
 export function claimKey({ at, until }: Tick, key: string): string {
   const whole = `@tick:${at}-${until}:${key}`;
