@@ -12,13 +12,13 @@ import type { Statements } from './statement-script.js';
  */
 export interface AdminStatements {
   /**
-   * Returns the sessions that hold or wait for the lock, with the holder first. A further row follows while a `holdAtLeast` keeps the lock
-   * closed.
+   * Returns a row for each session that holds or waits for the lock, with the holder first. An extra row follows if the option
+   * `holdAtLeast` of some call still keeps other calls from taking the lock.
    */
   inspect(lock: LockIdentity): Statements;
   /**
-   * Returns a row if a call holds the lock. After a wait has timed out, this tells a busy lock from a blocked table. PostgreSQL doesn't
-   * need this query, because only a holder can block an advisory lock.
+   * A query that returns a row if a call holds the lock. It runs after a wait for the lock has timed out, and shows whether the cause was
+   * another holder or a blocked table. PostgreSQL doesn't need this query, because only a holder can block an advisory lock.
    */
   lookForHolder?(lock: LockIdentity): string;
   /**

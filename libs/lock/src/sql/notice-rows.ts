@@ -21,30 +21,32 @@ import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './statement-script.js';
 
 /**
- * The age after which a notice (a process's report of a troubled lock) is ignored. A running process rewrites its notices more often, so an
- * older notice belongs to a process that has ended or is paused.
+ * The age after which a notice (a process's report of a stuck or lost lock) is ignored. A running process rewrites its notices more often,
+ * so an older notice belongs to a process that has ended or is paused.
  */
 export const MAX_AGE_MS = 3 * POST_INTERVAL_MS;
 
 /**
- * How long a statement that reads or writes reports of troubled locks may wait for a locked table. Without a limit, such statements would
- * pile up in the server during a backup, even after their connections were closed.
+ * How long a statement may wait for a locked table when it reads or writes notices, the rows in which processes report their stuck or lost
+ * locks. Without a limit, such statements would pile up in the server during a backup, even after their connections were closed.
  */
 export const MAX_TABLE_WAIT_SECONDS = 1;
 
 export const HAS_NOTICE_ID = "id > 'notice' AND id < 'noticf'";
 
-/** A table row with one part of a notice (a process's report of a troubled lock). Its strings are ASCII without quotes or backslashes. */
+/**
+ * A table row with one part of a notice (a process's report of a stuck or lost lock). Its strings are ASCII without quotes or backslashes.
+ */
 export interface NoticeRow {
   readonly id: string;
   readonly name: string;
-  /** The fencing token of the holder, or 0. */
+  /** The fencing token of the call that holds the reported lock in the reporting process, or 0 if there is none. */
   readonly token: number;
 }
 
 /**
- * Stores this process's notices (reports of troubled locks) as table rows, and reads those of all processes. A long notice is split over
- * several rows. A subclass has the SQL for its table.
+ * Stores this process's notices (its reports of stuck or lost locks) as table rows, and reads those of all processes. A long notice is
+ * split over several rows. A subclass has the SQL for its table.
  */
 export abstract class NoticeRows {
   protected readonly prefix: string = `notice${randomBytes(8).toString('hex')}`;
@@ -65,7 +67,10 @@ export abstract class NoticeRows {
     return [...notices.values()].map(({ text, age }) => ({ text: unescape(text), age: Math.max(0, age) }));
   }
 
-  /** Writes this process's current reports of troubled locks, and deletes its earlier reports that no longer apply. */
+  /**
+   * Writes this process's notices, its reports of locks that are stuck, lost or much contended. It also deletes the earlier notices that no
+   * longer apply.
+   */
   async post(notices: readonly Notice[]): Promise<void> {
     const rows = new Map(notices.flatMap((notice) => this.rowsOf(notice)).map((row) => [row.id, row]));
     const over = [...this.posted].filter((id) => !rows.has(id));
@@ -85,7 +90,7 @@ export abstract class NoticeRows {
   }
 }
 
-/** The upsert clause with which a process overwrites its previous reports of troubled locks. */
+/** The upsert clause with which a process overwrites its previous notices, the rows in which it reports its stuck or lost locks. */
 export function overwritingNotices(family: 'postgres' | 'mysql'): string {
   const update = (given: (column: string) => string): string =>
     ['name', 'token', 'taken_at'].map((column) => `${column} = ${given(column)}`).join();

@@ -1,5 +1,5 @@
 /**
- * Stores the notices of `typeormLock()` as rows of the lock table. A notice is a process's report of a troubled lock. Through its row,
+ * Stores the notices of `typeormLock()` as rows of the lock table. A notice is a process's report of a stuck or lost lock. Via its row,
  * another process can also ask the writer to release that lock. Besides the columns that `notice-rows.ts` describes, the current format (1)
  * uses these:
  *
@@ -49,8 +49,8 @@ export class NoticeTable extends NoticeRows {
   }
 
   /**
-   * Asks the process that has reported this key and fencing token as troubled to release the lock by force. Resolves to whether that
-   * process did.
+   * Asks the process that holds a lock to release it by force, and resolves to whether it did. The request is written into the row in which
+   * that process has reported the lock, for example as stuck. Without such a row for this key and fencing token, the result is false.
    *
    * @throws {LockUnavailableError} the process has not responded.
    */
@@ -85,7 +85,10 @@ export class NoticeTable extends NoticeRows {
     );
   }
 
-  /** Deletes these rows, and also the outdated reports of troubled locks that dead processes have left. */
+  /**
+   * Deletes these notices, the rows in which a process reports its stuck or lost locks. It also deletes the outdated notices that dead
+   * processes have left.
+   */
   protected delete(ids: readonly string[]): Promise<unknown> {
     const { sql, table } = this.database();
     const isOver = `id IN ('${ids.join("','")}') OR taken_at < ${sql.now} - ${MAX_AGE_MS}`;
@@ -109,8 +112,9 @@ export class NoticeTable extends NoticeRows {
   }
 
   /**
-   * Sends a statement with a short limit on its wait for a locked table. Of the two SQL comments below, the first sets that limit on
-   * MariaDB, and the second on MySQL. On PostgreSQL, the SET also makes the proxy Pgpool-II send the statement to the primary.
+   * Sends a statement that gives up soon if its table is locked. The SQL comment that begins with `M!` sets that timeout on MariaDB, and
+   * the hint `SET_VAR` sets it on MySQL. On PostgreSQL, `SET LOCAL` sets it, and also makes the proxy Pgpool-II send the statement to the
+   * primary.
    */
   private query(statement: string): Promise<StatementResult['rows']> {
     const database = this.database();

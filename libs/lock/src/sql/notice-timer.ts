@@ -2,7 +2,7 @@ import { clearTimeout, setTimeout } from 'node:timers';
 import { LockConfigurationError } from '../contracts/lock-error.js';
 import { Logger } from '../utils/logger.js';
 
-/** How often a process writes its reports of troubled locks to the database, in milliseconds. */
+/** Milliseconds between two writes of a process's notices, the rows in which it reports its stuck or lost locks to the dashboard. */
 export const POST_INTERVAL_MS = 2_000;
 
 /**
@@ -12,8 +12,8 @@ export const POST_INTERVAL_MS = 2_000;
 const timers = { clearTimeout, setTimeout };
 
 /**
- * Regularly writes a process's notices (reports of troubled locks) in the background, one write at a time. A failed write never affects a
- * locked call.
+ * Regularly writes a process's notices (its reports of stuck or lost locks) in the background, one write at a time. A failed write never
+ * affects a locked call.
  */
 export class NoticeTimer {
   isStopped = false;

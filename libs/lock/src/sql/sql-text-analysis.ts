@@ -13,7 +13,7 @@ export type SqlFamily = 'postgres' | 'mysql';
 
 /**
  * Matches the start of a string, a quoted name or a comment. MySQL and MariaDB execute the content of a comment that begins with `!`. So
- * only the delimiters of such a comment are skipped, and its content counts as SQL.
+ * for such a comment only the delimiters are skipped, and the content is analyzed like any other SQL.
  */
 const OPENING: Readonly<Record<SqlFamily, RegExp>> = {
   postgres: /\bE'|['"]|\$(?:[a-z_]\w*)?\$|--|\/\*/gi,
@@ -101,8 +101,8 @@ function afterEscaped(sql: string, quote: string, start: number): number | undef
 }
 
 /**
- * Splits SQL into its statements, and replaces each string, quoted name and comment with two spaces. That makes a long list of values
- * short. There are two spaces so that a pattern with a single space, such as `ROLLBACK TO`, doesn't match across a removed part.
+ * Splits SQL into its statements, and replaces each string, quoted name and comment with two spaces. Patterns then can't match inside those
+ * parts, and a long list of values becomes short. With just one space, a pattern such as `ROLLBACK TO` could match across a removed part.
  */
 export function statementsOf(sql: string, family: SqlFamily): readonly string[] {
   return SPLITTERS[family](sql);
@@ -156,7 +156,8 @@ const FUNCTION_CALL = new RegExp(
 );
 
 /**
- * Matches the start of a query that an ORM has generated, such as `SELECT "Stock"."id", …`. Such a query can't be a {@link FUNCTION_CALL}.
+ * Matches the start of a query that an ORM has generated, such as `SELECT "Stock"."id", …`. Such a query needn't be tested for being a bare
+ * call of a stored function ({@link FUNCTION_CALL}).
  */
 const SELECT_OF_COLUMNS = /^SELECT (["`])\w+\1(?:\.\1\w+\1)?(?:,| AS | FROM )/;
 /**

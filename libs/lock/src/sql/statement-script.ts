@@ -6,7 +6,9 @@
 /** SQL to send: either one string, or a function that sends several statements, if the database can't do the job in one round trip. */
 export type Statements = string | Script;
 
-/** Sends statements one by one on one connection, and resolves to the results that its caller reads. */
+/**
+ * A function that sends several SQL statements, one by one, on one connection. It resolves only to the results that are needed afterwards.
+ */
 export type Script = (session: ScriptSession) => Promise<readonly StatementResult[]>;
 
 /** What a script can do with its connection. */
@@ -23,7 +25,7 @@ export interface ScriptSession {
    *   that the server can limit only in whole seconds. If the session has no way to cancel, only the server's limit applies.
    */
   run(statement: string, cancelAfter?: number): Promise<readonly StatementResult[]>;
-  /** Runs statements on a second connection, outside this connection's transaction. They must not wait for a lock. */
+  /** Runs statements on a second connection, outside this connection's transaction. The statements must not wait for a lock. */
   runAside(statements: Statements): Promise<readonly StatementResult[]>;
 }
 

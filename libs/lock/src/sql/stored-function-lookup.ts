@@ -7,7 +7,7 @@ import { mayRead, type SqlFamily } from './sql-text-analysis.js';
 
 /**
  * The query for the application's stored functions that may write. On PostgreSQL, only volatile functions can write, and the built-in ones
- * have an oid below 16384. On MySQL every function counts, because the server doesn't enforce a declaration such as `READS SQL DATA`.
+ * have an oid below 16384. On MySQL it lists every function, because the server doesn't enforce a declaration such as `READS SQL DATA`.
  */
 const FUNCTIONS_QUERY: Readonly<Record<SqlFamily, string>> = {
   postgres: `SELECT DISTINCT proname::text AS name FROM pg_proc

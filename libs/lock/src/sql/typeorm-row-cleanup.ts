@@ -38,8 +38,8 @@ export interface RowsLeft {
   /** The number of rows that were kept because their `holdAtLeast` has not ended. */
   heldAtLeast: number;
   /**
-   * The number of rows that were kept because they still mark a scheduled job's run as claimed. They do no harm, because no transaction
-   * writes a fencing token for such a key.
+   * The number of rows that were kept because they record that a server has taken one run of a scheduled job (keys with `@tick:`). They
+   * don't get in the way of another strategy, because no transaction writes a fencing token for such a key.
    */
   ticks: number;
 }
@@ -95,7 +95,8 @@ export class TypeormRows {
       this.heldUntil = '0';
     });
     if (sql.family === 'postgres') return;
-    // The database is selected, because MySQL and MariaDB reject a DELETE with a table alias if the session has no current database.
+    // Switches to the lock table's database, because MySQL and MariaDB reject a DELETE with a table alias if the session has no current
+    // database.
     if (table.schema !== undefined) await run(`USE ${sql.quote(table.schema)}`);
     // The first holder of a key may have inserted the key's row in a transaction that is still open. READ UNCOMMITTED sees that row, and
     // takes no gap locks.
@@ -113,13 +114,14 @@ export class TypeormRows {
     const isUnused = `${IS_TYPEORMS} AND ${this.heldUntil} <= ${sql.now}${sql.family === 'postgres' ? ` AND ${hasNoHolder(table)}` : ''}`;
     for await (const rows of this.pages()) {
       const chosen = `id IN (${rows.map(({ id }) => this.literal(id)).join()})`;
-      // The DELETE locks each row for a moment, so a call with `waitTime: 0` can find its key busy just then.
+      // Deletes the page's unused rows. This locks each row for a moment, so a call with `waitTime: 0` for one of those keys may fail as
+      // busy.
       const { count } = await this.run(sql.deleteUnlocked(table, `${chosen} AND ${isUnused}`));
       this.deleted += count;
       if (count === rows.length) continue;
       for (const row of await this.read(`${chosen} AND ${IS_TYPEORMS}`)) {
-        // Also passes on whether the row had a `holdAtLeast` before the DELETE. That time may have ended since, and the skipped row would
-        // then be wrongly reported as locked by a running call.
+        // Records why the row was not deleted. The second argument says whether the row's `holdAtLeast` was still running before the
+        // DELETE. If it has ended since, the row would otherwise be wrongly reported as locked by a running call.
         this.leave(
           row,
           rows.some(({ id, rest }) => id === row.id && rest > 0),
@@ -143,7 +145,8 @@ export class TypeormRows {
    */
   private async *pages(): AsyncGenerator<readonly Row[]> {
     const { key, resource } = this.choice;
-    // The resource (the first segment of a key) is compared in JavaScript and not in SQL, because a collation may ignore case and accents.
+    // The filter by resource, such as `stock` for the key `stock:42`, runs in JavaScript. In SQL, a collation might ignore case and
+    // accents.
     const resources = resource === undefined ? undefined : [resource, asciiName(resource)];
     const isChosen = ({ name }: Row): boolean =>
       name !== undefined && (resources?.includes(resourceOf(name)) ?? true);
@@ -186,9 +189,11 @@ export class TypeormRows {
 }
 
 /**
- * An SQL condition for the rows whose lock no call holds on PostgreSQL, where a holder has an advisory lock and doesn't lock the row. The
- * advisory key is the first 64 bits of the row's id. Since version 3 of the lock table's schema, those bits are XORed with the table's oid,
- * so both forms are checked.
+ * An SQL condition for PostgreSQL that is true for a row of the lock table if no call holds its lock. A holder doesn't lock the row there,
+ * but has an advisory lock, so the condition searches `pg_locks`.
+ *
+ * The advisory key is the first 64 bits of the row's id. Since version 3 of the lock table's schema, those bits are XORed with the table's
+ * oid, so both forms are checked.
  */
 function hasNoHolder(table: LockTable): string {
   const key = '(classid::bigint << 32 | objid::bigint)';

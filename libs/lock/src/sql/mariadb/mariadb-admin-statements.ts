@@ -32,8 +32,8 @@ export class MariadbAdminStatements implements AdminStatements {
     return compound([
       `DECLARE holder BIGINT DEFAULT IS_USED_LOCK(${holderLock(`'${id}'`, schemaOf(this.table))})`,
       `IF holder IS NOT NULL THEN KILL CONNECTION holder; SELECT TRUE AS ended, holder AS session; END IF`,
-      // Ends the lock's `holdAtLeast` after the KILL, because the holder keeps that row of the lock table locked until its transaction
-      // ends.
+      // Resets `held_until`, so that the killed holder's `holdAtLeast` no longer blocks the lock. This must come after the KILL, because
+      // the holder keeps that row locked until its transaction ends.
       `FOR kept IN (${selectKept(this.table, id)}) DO
         UPDATE ${path} SET held_until = 0 WHERE id = kept.id; SELECT TRUE AS ended; END FOR`,
     ]);

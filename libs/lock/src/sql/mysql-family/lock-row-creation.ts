@@ -16,7 +16,8 @@ import { hasRows, type Script, type ScriptSession } from '../statement-script.js
 import { literal, NOW } from './mysql-family.js';
 
 /**
- * Creates the row of a lock over another connection, unless it exists. Resolves to whether it is committed now.
+ * Creates a key's row in the lock table over a second connection, unless the row exists. Resolves to true if the row exists now and is
+ * committed.
  *
  * @param withoutWait - sends an INSERT that fails soon if it has to wait
  */
@@ -26,8 +27,8 @@ export async function createRowAside(
   { id, name }: LockIdentity,
   withoutWait: (insert: string) => Script,
 ): Promise<boolean> {
-  // The hint makes MySQL end a wait for a locked table after five seconds. The library can't cancel this query when `runAside` has given
-  // up, because it can't look up the second connection's session. MariaDB needs no hint.
+  // The optimizer hint makes MySQL stop waiting for a locked table after five seconds. Without it, the query could hang in the server,
+  // because the library can't cancel queries on the second connection that runs this one. MariaDB needs no hint.
   const select = `SELECT /*+ SET_VAR(lock_wait_timeout = 5) */ 1 AS found FROM ${path} WHERE id = '${id}'`;
   const insert = `INSERT IGNORE INTO ${path} (id, name, token, fenced_by, taken_at)
     VALUES ('${id}', ${literal(name)}, 0, 'sequence', ${NOW})`;
@@ -42,6 +43,7 @@ export async function createRowAside(
       .catch(() => undefined);
     return aside.run(select);
   };
-  // Any failure counts as "not created", because the server may allow no second connection. The caller then inserts the row itself.
+  // Any failure resolves to false ("not created") instead of throwing, because the server may allow no second connection. The row is then
+  // inserted in the transaction that wants the lock.
   return session.runAside(create).then(hasRows, () => false);
 }

@@ -12,7 +12,7 @@ interface Select {
   readonly pieces: (readonly [number, number])[];
 }
 
-/** The locking clause of each SELECT that gets one. */
+/** Maps each SELECT of a query to the locking clause that is to be added to it, such as `LOCK IN SHARE MODE`. */
 type Clauses = ReadonlyMap<Select, string>;
 
 const SHARE_MODE = 'LOCK IN SHARE MODE';
@@ -44,8 +44,8 @@ export async function withAcceptedLocks(
   if (statementsOf(sql, 'mysql').length !== 1) return undefined;
   const accepts = async (clauses: Clauses): Promise<boolean> => {
     await send(`SET @distributed_lock_read = ${literal(withClauses(sql, clauses))}`);
-    // Only an error about the locking clause counts as a rejection. Any other error is a mistake in the query itself, and is thrown when
-    // the query runs.
+    // Prepares the query to test whether the server accepts its locking clauses. Only an error about a locking clause gives false. Any
+    // other error is a mistake in the query itself, and is thrown later, when the query runs.
     return send('PREPARE distributed_lock_read FROM @distributed_lock_read').then(
       () => send('DEALLOCATE PREPARE distributed_lock_read').then(() => true),
       (error: unknown) => !rejectsLockingClause(error),

@@ -19,8 +19,8 @@ export class MysqlJobTable extends JobTable {
   }
 
   /**
-   * Uses INSERT IGNORE, because the caller reads the number of affected rows to learn whether the row is new. `ON DUPLICATE KEY UPDATE`
-   * would also count an existing row.
+   * An INSERT that leaves an existing row unchanged. It uses INSERT IGNORE, so that the number of affected rows shows whether the row is
+   * new. `ON DUPLICATE KEY UPDATE` would report an existing row as affected too.
    */
   protected insertUnlessPresent(columnsAndValues: string): string {
     return `INSERT IGNORE INTO ${this.path} ${columnsAndValues}`;

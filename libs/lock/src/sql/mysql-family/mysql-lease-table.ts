@@ -11,10 +11,10 @@ export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
  * An SQL expression that makes a statement fail with {@link OUT_OF_RANGE} if the server is `read_only`. Otherwise its value has all bits
  * set, so it changes nothing in an AND or `&`.
  *
- * `read_only` itself doesn't stop an administrator's account. Such an account could take locks on a replica or a former primary, where they
- * would exclude no other process. The check is reliable, because the setting can't change while a statement writes.
+ * The check is needed because `read_only` doesn't stop an administrator's account. That account could take locks on a replica or a former
+ * primary, where they would exclude no other process. The setting can't change while a statement writes, so the check is reliable.
  *
- * The mysql2 adapter searches each statement for this text. No key can contain the text, because quotes in stored values are encoded.
+ * `drivers/mysql2.ts` finds this expression by a text search in each statement. A key can never match, because quotes in keys are encoded.
  */
 export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 

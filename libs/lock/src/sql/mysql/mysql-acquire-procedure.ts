@@ -37,8 +37,8 @@ const ACQUIRE_PARAMETERS = `lock_id varchar(64) CHARACTER SET ascii,
       own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii`;
 
 /**
- * The start of the procedure. It declares the variables, and begins a transaction unless the parameter `way` says that one is open. In the
- * mode `commit and try`, it first commits the previous transaction.
+ * The start of the stored procedure that waits for a lock. It declares the variables, and begins a transaction unless the parameter `way`
+ * says that one is open. If `way` is `commit and try`, it first commits the previous transaction.
  */
 const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       DECLARE held, taken BIGINT;
@@ -74,8 +74,10 @@ function waitForOwnRow(table: LockTable): string {
 }
 
 /**
- * A mode of {@link acquireV5Procedure} in which it only waits for a key's existing row. It neither begins, commits nor inserts, so an open
- * transaction keeps its other locks. The mode is sent as NULL in the parameter `way`, which makes the conditions of all those steps fail.
+ * A mode of {@link acquireV5Procedure} for a transaction that already holds other locks. The procedure then only waits for the key's
+ * existing row. It doesn't begin, commit or insert, so the other locks stay held.
+ *
+ * The mode is sent as NULL in the parameter `way`. Each skipped step is inside an IF that compares `way`, and NULL makes those false.
  */
 export const ONLY_WAIT = 'only wait';
 
@@ -86,13 +88,13 @@ export const ONLY_WAIT = 'only wait';
 export const OWN_SETTINGS_V5 = '@@sql_mode, @@character_set_connection, @@collation_connection';
 
 /**
- * The stored procedure that begins a transaction, waits for a lock and issues its fencing token. It also takes the named lock `tag_lock`,
- * by which other connections find this session. Once it has the lock, it runs `row_query` with the caller's privileges, which locks and
- * reads an entity's row.
+ * The stored procedure that begins a transaction, waits for a lock and issues its fencing token. It then runs the parameter `row_query`,
+ * which locks and reads an entity's row, with the privileges of the calling user. It also takes the named lock `tag_lock`, by which other
+ * connections find this session.
  *
- * Inside a procedure, `character_set_client` is that of the session that created the procedure, and this procedure doesn't change it. The
- * server encodes `row_query` in the caller's character set (`own_characters`), but decodes it with `character_set_client`. So if the two
- * differ and the query isn't ASCII, the procedure skips the query, and the caller sends it.
+ * The procedure skips a non-ASCII `row_query` if the server would garble it, and the library then sends that query separately. The server
+ * encodes the query in the calling session's character set (`own_characters`). But it decodes the query with `character_set_client`, which
+ * inside a procedure is that of the session that created the procedure.
  */
 export function acquireV5Procedure(table: LockTable): string {
   const isReadable = `LENGTH(row_query) = CHAR_LENGTH(row_query) OR own_characters = @@character_set_client`;

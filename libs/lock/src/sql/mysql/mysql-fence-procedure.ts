@@ -1,9 +1,9 @@
 /**
  * An optional stored procedure on MySQL that writes a fencing token. Version 4 of the lock table's schema adds it. This file also has the
- * SQL that it shares with the other optional procedure, in `mysql-acquire-procedure.ts`.
+ * SQL that is shared with the other optional procedure, in `mysql-acquire-procedure.ts`.
  *
- * Both do in one round trip what otherwise takes several, and lock the same rows in the same order. Whatever they leave undone, the caller
- * does with the basic statements.
+ * Both procedures only save round trips: they lock the same rows, in the same order, as the ordinary statements. If a procedure skips a
+ * step, the library does that step with the ordinary statements.
  */
 import { type LockTable, partOf } from '../lock-table.js';
 import { NOW } from '../mysql-family/mysql-family.js';
@@ -13,7 +13,10 @@ import { LOCK_NOWAIT, WAITING_COMMENT } from './mysql.js';
 /** The name of the prepared statement that a stored procedure runs, and of the session variable that holds its SQL. */
 export const QUERY = 'distributed_lock_query';
 
-/** Replaces the session's lock wait timeout by the procedure's parameter `patience`, in seconds. */
+/**
+ * A statement inside a stored procedure that saves the session's lock wait timeout, and sets a new one. The procedure's parameter
+ * `patience` is the new timeout, in seconds.
+ */
 export const SET_WAIT_TIMEOUT =
   'SET @distributed_lock_wait = @@innodb_lock_wait_timeout, SESSION innodb_lock_wait_timeout = patience';
 
@@ -24,11 +27,14 @@ export const RESTORE_SESSION = `SET SESSION innodb_lock_wait_timeout = CAST(COAL
 export const CLEAN_UP: readonly string[] = [RESTORE_SESSION, `DEALLOCATE PREPARE ${QUERY}`];
 
 /**
- * The stored procedure that writes a fencing token, and returns the same columns `seen`, `source` and `clock` as `SqlDatabase.fence`. It
- * skips the write if the key's row is locked. If `silence` (the idle timeout) is given, it first begins the transaction, and also returns
- * the same row as `distributed_lock_begin`. It needs READ COMMITTED.
+ * The stored procedure that writes a fencing token to its key's row in the lock table. It returns the same columns as `SqlDatabase.fence`,
+ * and needs READ COMMITTED.
  *
- * The procedure waits only if it must insert the row, while another transaction has a gap lock there or inserts the same row.
+ * If the parameter `silence` has an idle timeout, the procedure first begins the transaction, and also returns the same row as
+ * `distributed_lock_begin`.
+ *
+ * It skips the write if another transaction has locked the row. It waits only if the row is new, and another transaction blocks the INSERT
+ * by a gap lock or by inserting the same row.
  */
 export function fenceProcedure(table: LockTable): string {
   const { path } = table;

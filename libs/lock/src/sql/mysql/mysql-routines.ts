@@ -71,8 +71,9 @@ export const BEGIN = `SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRAN
 export const NO_CHAIN_NO_RELEASE = 'AND NO CHAIN NO RELEASE';
 
 /**
- * The statements before a COMMIT or ROLLBACK. They set `was_open` to false if the transaction has already ended. They also release the
- * session's named locks. That must come before the commit, because the next holder needs those named locks as soon as it gets the row.
+ * The statements that a stored procedure runs before its COMMIT or ROLLBACK. They set the variable `was_open` to false if the transaction
+ * has already ended. They also release the session's `GET_LOCK` locks. That can't wait until after the commit, because the commit passes
+ * the lock on, and the next holder takes the same `GET_LOCK` locks at once.
  */
 export const BEFORE_END = `BEGIN
         DECLARE CONTINUE HANDLER FOR ${NO_SUCH_SAVEPOINT} SET was_open = FALSE;
@@ -140,12 +141,12 @@ export function drawProcedure(table: LockTable): string {
 }
 
 /**
- * The part of a stored procedure that locks the key's row if it is free, and inserts the row if it is missing. `read` is the SELECT that
+ * The part of a stored procedure that locks the key's row without waiting, and inserts the row if it is missing. `read` is the SELECT that
  * reads the row into the variable `held`. That variable stays NULL if the row could not be locked.
  *
- * Sessions that wait in an INSERT for an uncommitted row deadlock when that row is rolled back. So a named lock lets only one session at a
- * time check for the row, even an uncommitted one, and insert it. The new row is committed at once, unless the transaction belongs to
- * another call.
+ * A `GET_LOCK` lock lets only one session at a time look for a missing row and insert it. Otherwise several sessions could wait in an
+ * INSERT for the same uncommitted row, and would deadlock if that row is rolled back. The new row is committed at once, unless the
+ * transaction belongs to another locked call.
  */
 export function tryOwnRow(table: LockTable, read: string): string {
   return `${read} FOR UPDATE SKIP LOCKED;

@@ -1,4 +1,4 @@
-/** MySQL as a `SqlDatabase`: its error codes, the statements that write a fence, and helpers that limit a wait for a row. */
+/** MySQL as a `SqlDatabase`: its error codes, the statements that store a fencing token, and helpers that limit a wait for a row. */
 import { hasCode } from '../database-errors.js';
 import {
   cancelQuery,

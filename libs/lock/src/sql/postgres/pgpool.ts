@@ -17,8 +17,9 @@ import type { Script, Statements } from '../statement-script.js';
 export const ON_PRIMARY = 'SELECT 1;';
 
 /**
- * A statement that locks nothing, but that the proxy Pgpool-II takes for a write, so that it keeps the transaction on the primary. A call
- * of the library's stored functions is not enough: it counts as a read if the operator has set `write_function_list`.
+ * A statement that does nothing, but that the proxy Pgpool-II mistakes for a write. Pgpool then keeps the rest of the transaction on the
+ * primary. Calling the library's stored functions is not enough for that, because Pgpool treats them as reads if `write_function_list` is
+ * set.
  */
 const EMPTY_WRITE = 'SELECT FOR UPDATE';
 
@@ -53,8 +54,8 @@ export class Pgpool {
   }
 
   /**
-   * Sends BEGIN, and then the statements. Unless the proxy Pgpool-II is known to be absent, BEGIN is sent separately, which costs one more
-   * round trip.
+   * Sends BEGIN, and then the statements. If the proxy Pgpool-II may be in use, BEGIN is sent separately, which costs one more round trip.
+   * Otherwise Pgpool could send the transaction's later reads to a standby.
    */
   begin(begin: string, statements: string, probe: Script | undefined): Statements {
     if (this.isAbsent) return `${begin};${statements}`;

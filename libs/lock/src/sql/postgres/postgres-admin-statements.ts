@@ -84,8 +84,9 @@ export class PostgresAdminStatements implements AdminStatements {
       AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
   }
 
-  // Kills a holder's session if its query is still running. The connection's id (`_tag`) can't identify the session here, because the
-  // application's own queries don't carry it. Instead, `age` makes sure that a later transaction with the same process id is spared.
+  // Kills a holder's session if it is still running a query. `age`, the age of the holder's transaction, makes sure that a later
+  // transaction in the same session is spared. The connection's random id (`_tag`) is of no use here, because the application's own queries
+  // don't contain it.
   endWork({ session }: Grant, _tag: string, age: number): string {
     return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
   }
@@ -104,9 +105,9 @@ const NO_BLOCKER = 'SELECT 0 AS pid WHERE FALSE';
 const NO_RIGHT = '42501'; // insufficient_privilege
 
 /**
- * A statement for the session `own` that cancels the query of the session `blocked`, if `own` is what blocks that query. It then returns a
- * row. Both process ids are those that the driver was told at login. Behind a proxy they are not the server's ids, and the statement
- * cancels nothing.
+ * A statement that cancels the query of the session `blocked`, but only if the session `own` is blocking that query. It must run in `own`,
+ * and returns a row if it has cancelled the query. Both arguments are the process ids that the driver got at login. A proxy reports other
+ * ids than the server's, so behind a proxy nothing is cancelled.
  */
 export function cancelIfBlockedBy(own: number, blocked: number): string {
   return `SELECT pg_cancel_backend(${blocked}) WHERE pg_backend_pid() = ${own} AND ${own} = ANY(pg_blocking_pids(${blocked}))`;

@@ -51,8 +51,9 @@ END $lease$`;
   }
 
   /**
-   * Prefixes a statement on the rows that report troubled locks with READ COMMITTED and a short lock timeout. If the database's default
-   * level is stricter, such a statement could otherwise cause a serialization failure in a statement that takes or renews a lock.
+   * Prefixes a statement with READ COMMITTED and a short lock timeout. This is for statements on notices, the rows in which processes
+   * report their stuck or lost locks. Under a stricter isolation level, they could make a statement that takes or renews a lock fail with a
+   * serialization error.
    */
   protected override guardNotices(statement: string): string {
     return `SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL lock_timeout = '${MAX_TABLE_WAIT_SECONDS}s';${statement}`;

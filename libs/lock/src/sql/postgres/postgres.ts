@@ -1,4 +1,4 @@
-/** PostgreSQL as a `SqlDatabase`: its error codes, the statement that writes a fence, and helpers for its SQL. */
+/** PostgreSQL as a `SqlDatabase`: its error codes, the statement that stores a fencing token, and helpers for its SQL. */
 import type { Fence } from '../fence.js';
 import { asciiName, isAscii, type LockTable } from '../lock-table.js';
 import type { SqlDatabase } from '../sql-database.js';

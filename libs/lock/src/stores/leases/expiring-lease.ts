@@ -3,11 +3,11 @@ import { LockLostError, LockNotOwnedError } from '../../contracts/lock-error.js'
 import type { LockRequest, StrategyLease } from '../../contracts/lock-strategy.js';
 
 /**
- * The lease of a store that frees locks by itself after a time, such as a Redis key with a time to live. It renews the
- * lock every third of its `ttl`, aborts its signal before the store can give the lock to another call, and releases it
- * once. A subclass sends the commands. Each must settle, so give them a time limit.
+ * The base class for a lease in a store that frees locks by itself after a time, such as a Redis key with a time to live. It renews the
+ * lock every third of its `ttl`, aborts its signal before the store can give the lock to another call, and releases the lock only once.
  *
- * Its time counts from when a command was sent, because the store may count from then.
+ * A subclass sends the commands to the store. Each command must settle, so give it a timeout. The lease is counted from when a command was
+ * sent, because the store may count from then.
  *
  * @publicApi
  */
@@ -75,7 +75,7 @@ export abstract class ExpiringLease implements StrategyLease {
     return this.releasing;
   }
 
-  /** Releases the lock at once, without keeping it closed for the rest of its `holdAtLeast`. */
+  /** Releases the lock so that other calls can take it at once, even if its `holdAtLeast` isn't over. */
   releaseUnused(): Promise<void> {
     this.closedUntil = 0;
     return this.release();

@@ -9,7 +9,7 @@ import { missingUnitWarnings, logOptionWarnings } from '../../contracts/options/
 import type { LeaseStore } from './lease-store.js';
 import { type LeaseSettings, LeaseStrategy } from './lease-strategy.js';
 
-/** How the calls of a strategy with leases wait. All durations are milliseconds. */
+/** The options that `leaseLock()` and `sqlLock()` share, mainly on how calls wait for a lock. All durations are milliseconds. */
 export interface LeaseLockOptions {
   /**
    * The average pause between a waiter's tries to take the lock. A shorter pause passes a released lock on sooner. A longer one puts less
@@ -25,7 +25,8 @@ export interface LeaseLockOptions {
    */
   readonly timeout?: number;
   /**
-   * If the application has several strategies: the keys that this one locks, by their first segment. `['stock']` covers `stock:42`.
+   * In an application with several strategies, this says which keys this strategy locks. Each name is the part of a key before the first
+   * colon: `['stock']` covers `stock:42`.
    *
    * @defaultValue none
    */
@@ -39,7 +40,8 @@ export const LEASE_OPTIONS: OptionNames<LeaseLockOptions> = {
 };
 
 /**
- * A lock in your own store. The strategy waits, renews, keeps `holdAtLeast`, and undoes takes whose reply was lost.
+ * Creates a lock strategy from your own store, such as DynamoDB. The strategy does the waiting, renews held locks, and enforces
+ * `holdAtLeast`. If the store's reply to `take` is lost, the strategy releases the lock as a precaution.
  *
  * @param createStore - called once per application
  *

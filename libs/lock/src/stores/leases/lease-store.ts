@@ -1,10 +1,10 @@
 /** The public contract between `leaseLock()` and a store: what a store must implement, and what it gets and returns. */
 import type { LockState } from '../../contracts/lock-strategy.js';
 
-/** One call's lease, as a store knows it. */
+/** Identifies a lease in a store: the lock's key, and the call that holds or wants the lock. */
 export interface StoredLease {
   readonly key: string;
-  /** Names the call and its process, and no other: `process 4711 on web-1 (kq2VbA7xTzLm) #17`. At most 128 characters of ASCII. */
+  /** A unique id of the call, which also names its process: `process 4711 on web-1 (kq2VbA7xTzLm) #17`. At most 128 characters of ASCII. */
   readonly owner: string;
 }
 
@@ -28,16 +28,16 @@ export interface LeaseAnswer {
   readonly isTaken: boolean;
   /** The fencing token of a lock that is taken, if the store has {@link LeaseStore.fencing}. */
   readonly token?: number;
-  /** Who has the lock instead, for the `LockBusyError`. */
+  /** If the lock was not taken: the name of its current holder, for the `LockBusyError`. */
   readonly holder?: string;
-  /** Whether the store keeps the lock for this call when it becomes free. The call then tries again sooner. */
+  /** Whether the store has reserved the lock for this call, so that it gets the lock next. The call then polls more often. */
   readonly isNext?: boolean;
   /**
-   * Set this if the store refuses the lock although it may be free, for example because it is reserved for another waiter. The value is the
-   * number of milliseconds until that is settled.
+   * Set this if the store refuses the lock although nobody may hold it, for example because it is reserved for another waiter. The value is
+   * the number of milliseconds until it is clear who gets the lock.
    *
-   * Even a call with `waitTime: 0` keeps trying for that long. If it failed as "busy" at once, all servers could skip a job that none of
-   * them runs.
+   * Even a call with `waitTime: 0` keeps trying for that long. Otherwise every server could skip a scheduled job as "busy", and none would
+   * run it.
    */
   readonly undecidedFor?: number;
 }
@@ -64,27 +64,27 @@ export interface LeaseStore {
    */
   readonly queues?: boolean;
 
-  /** Gives the lock to the owner if it is free, or has expired. */
+  /** Tries once to take the lock for `claim.owner`. That must succeed if the lock is free, or if its previous lease has expired. */
   take(claim: LeaseClaim): Promise<LeaseAnswer>;
   /**
-   * Keeps the owner's lock for at least `duration` milliseconds from now, and never shortens it. Resolves to whether it had the lock.
-   * A store that knows why the lock is gone may reject with a `LockLostError` instead. The holder gets its `reason`.
+   * Keeps the lock of `lease.owner` for at least `duration` milliseconds from now, and never shortens it. Resolves to whether that owner
+   * still had the lock. A store that knows why the lock is gone may reject with a `LockLostError` instead, whose `reason` the holder gets.
    */
   renew(lease: StoredLease, duration: number): Promise<boolean>;
-  /** Takes the lock from the owner, if it has it. The lock then stays closed for `delay` milliseconds. */
+  /** Releases the lock, but only if `lease.owner` still holds it. Nobody may take the lock for another `delay` milliseconds. */
   release(lease: StoredLease, delay: number): Promise<void>;
 
-  /** Called when the application starts. Throws only for what can never work. */
+  /** Called when the application starts. It should throw only for a problem that won't go away, such as a wrong configuration. */
   connect?(): Promise<void>;
-  /** Ends connections and timers, after the last release. */
+  /** Closes the store's connections and stops its timers. Called at shutdown, after the last lock was released. */
   close?(): Promise<void>;
-  /** The holder, and the waiters that the store knows. The strategy adds the waiters of its own process. */
+  /** Returns the lock's holder, and the waiters that the store knows of. The library adds the calls that wait in this process. */
   inspect?(key: string): Promise<LockState>;
   /** The locks that are held, as in `LockStrategy.list`. */
   list?(options: { search?: string; limit: number }): Promise<readonly LockState[]>;
   /**
-   * Frees the lock, or with a `token` only that of the holder with this token. Resolves to whether it was held. A store may ignore the
-   * token.
+   * Releases a lock by force, and resolves to whether it was held. With a `token`, it should release only the holder that has this fencing
+   * token, but a store may ignore the token.
    */
   forceRelease?(key: string, token?: number): Promise<boolean>;
   /**

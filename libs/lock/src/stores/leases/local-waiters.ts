@@ -3,17 +3,17 @@ import { FifoMutex } from '../../utils/fifo-mutex.js';
 import type { StoreLease } from './store-lease.js';
 
 /**
- * The result of one poll of the store, which the polling call shares with the other calls of this process that want the same key. An empty
- * object means that the polling call has given up or released the lock.
+ * The result of one poll of the store. Only one call per key polls, and it shares each result with the other calls of this process that
+ * wait for that key. An empty object means that the polling call has given up or released the lock.
  */
 export interface PollResult {
   /**
-   * When the request for this result was sent to the store. It is `Infinity` if the request got the lock, so that every waiting call treats
-   * the result as up to date.
+   * When this poll was sent to the store. A waiting call uses it to ignore results that are too old. It is `Infinity` if the poll got the
+   * lock, so that no waiting call ignores that result.
    */
   readonly sentAt?: number;
   readonly holder?: string;
-  /** Why the store gave no response. */
+  /** The error, if the poll got no response from the store. */
   readonly failure?: Error;
 }
 

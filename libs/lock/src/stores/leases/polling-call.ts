@@ -11,8 +11,9 @@ import type { Grant } from './store-lease.js';
 const MAX_STREAK_MS = 1_000;
 
 /**
- * A store can refuse a lock that nobody holds, for example when the Redis masters of a quorum split their votes between two calls. Even
- * after its `waitTime`, a call then tries again at least `MIN_TIE_BREAKS` times, and sleeps up to `TIE_BREAK_PAUSE_MS` before each try.
+ * The minimum number of extra tries if the store refuses a lock that nobody holds. That happens, for example, when the Redis masters of a
+ * quorum split their votes between two calls. These tries are made even after the `waitTime`, each after a sleep of up to
+ * `TIE_BREAK_PAUSE_MS`.
  */
 const MIN_TIE_BREAKS = 5;
 const TIE_BREAK_PAUSE_MS = 30;
@@ -24,13 +25,12 @@ const MIN_PAUSE_MS = 1;
 const FAILURE_PAUSE_MS = 100;
 
 /**
- * How long a failing store may delay a call whose `waitTime` is over. Such a call waits for one more poll, which another call of this
- * process sends. If an older poll fails first, and this much time has passed, the call fails with that poll's error. A new poll would
- * probably just take as long to fail.
+ * A call whose `waitTime` is over normally waits for the result of one fresh poll of the store, to learn which error to throw. After this
+ * many milliseconds, it also accepts the error of an older poll. A failing store would probably just take as long to fail again.
  */
 const MAX_FRESH_WAIT_MS = 500;
 
-/** What the waiters of one strategy share. */
+/** The store and the settings that all waiting calls of one strategy use to poll for their locks. */
 export interface Polling {
   readonly store: StoreAccess;
   readonly owners: OwnerGenerator;
@@ -38,8 +38,8 @@ export interface Polling {
   readonly minPause: number;
   readonly maxPause: number;
   /**
-   * Whether the store gives a free lock to the longest waiter. If not, a process has to step back now and then, so that others don't
-   * starve.
+   * Whether the store gives a free lock to the call that has waited longest. If not, a busy process regularly leaves the lock free for a
+   * moment, so that other processes don't starve.
    */
   readonly queues: boolean;
 }
@@ -106,11 +106,10 @@ export class PollingCall {
   }
 
   /**
-   * Decides whether a call that has timed out fails as "busy" or as "store unavailable". The call doesn't know, because it never polled the
-   * store: another call of this process was polling for the same key. So this waits for the result of that call's next poll, and throws the
-   * matching error.
+   * Throws the right error for a call whose wait has timed out: "busy" or "store unavailable". Only one call per key and process polls the
+   * store, so the timed-out call may never have got a response of its own. It therefore waits for the result of the next poll.
    *
-   * If the other call leaves meanwhile, this resolves instead, and the timed-out call polls the store itself.
+   * If the polling call gives up or releases the lock meanwhile, this resolves instead, and the timed-out call polls the store itself.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;
@@ -178,8 +177,8 @@ export class PollingCall {
     const [waited, patience] = [now - this.askedAt, Math.max(0, this.endsAt - now)];
     let elapsed = stopwatch();
     this.isInDoubt = true;
-    // Takes the lock for one `ttl` only, even with a longer `holdAtLeast`, which is added by a renewal below. The request may reach the
-    // store after the call has given up, and would then block the key for the whole duration.
+    // Takes the lock for one `ttl` only. A longer `holdAtLeast` is added afterwards, by a renewal. The reason is that this request may
+    // reach the store after the call has given up, and would then block the key for the whole `holdAtLeast`.
     const response = await store.take({
       key,
       owner: stored.owner,
@@ -253,7 +252,9 @@ export class PollingCall {
   }
 }
 
-/** Returns a `LockUnavailableError`, because the store may recover before the next try. Throws every other error. */
+/**
+ * Returns the error if it is a `LockUnavailableError`, so that the call can try again when the store has recovered. Throws any other error.
+ */
 function failureOf(error: unknown): Error {
   if (error instanceof LockUnavailableError) return error;
   throw error;

@@ -22,7 +22,7 @@ export class StoreAccess {
   private readonly releasing = new Set<Promise<void>>();
   private isClosing = false;
 
-  /** @param timeout - milliseconds after which an operation counts as failed. Absent if the store enforces a timeout itself. */
+  /** @param timeout - milliseconds after which an operation of the store fails. Absent if the store enforces a timeout itself. */
   constructor(
     private readonly store: AdvisingStore,
     readonly strategy: string,

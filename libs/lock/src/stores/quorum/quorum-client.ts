@@ -77,11 +77,11 @@ function checkRedlock(): void {
 }
 
 /**
- * The Lua script that takes a lock on one Redis node. It also succeeds if the key already has this call's value, so that a retry isn't
- * blocked by the first try.
+ * The Lua script that takes a lock on one Redis node, by storing a random value under its key. It also succeeds if the key already has that
+ * value, so that a resent command isn't blocked by the first one.
  *
- * The package `redlock` runs the script through its `extend()`, which accepts our own value. Its `acquire()` would pick a new, hidden value
- * for each try.
+ * The script is run through `extend()` of the package `redlock`, because `extend()` lets this library choose the value. The package's
+ * `acquire()` would pick a new, hidden value each time.
  *
  * KEYS: the lock. ARGV: its value, milliseconds. Returns 1 if the lock has that value now.
  */
@@ -166,7 +166,7 @@ export class Quorum {
   private readonly renewals: RedlockClient;
   /** The last error of each node that is down. */
   private readonly troubles = new Map<Redis, string>();
-  /** For each Redis node, how many connections have closed since one was last ready. From two on, the node counts as down. */
+  /** For each Redis node, how many connections have closed since one was last ready. After two, the node is considered down. */
   private readonly closes = new Map<Redis, number>();
   /** The nodes that allow the command `INFO`. */
   private readonly informative = new Set<Redis>();
@@ -261,8 +261,8 @@ export class Quorum {
   }
 
   /**
-   * Gives the lock to nodes that forgot it, when a majority still has it. Without this a lock that is held for long would be
-   * lost when the nodes are restarted one after the other.
+   * Sets the lock again on the Redis nodes that have lost it, while a majority still has it. Otherwise a long-held lock would be lost when
+   * the nodes are restarted one after the other.
    */
   async repair(
     { resources, value, attempts }: RedlockLock,
@@ -277,8 +277,8 @@ export class Quorum {
   }
 
   /**
-   * Returns the value of the lock's key if a majority of the Redis nodes may have that value, or undefined if the lock is free. An
-   * unreachable node might have the value, so it counts towards the majority.
+   * Returns the value of the lock's key if a majority of the Redis nodes may have that value, or undefined if the lock is free. To be safe,
+   * an unreachable node is assumed to have the value.
    */
   async read(key: string): Promise<string | undefined> {
     const values = await this.queryMajority(key, (client) => client.get(key));
@@ -309,16 +309,16 @@ export class Quorum {
   }
 
   /**
-   * Decides whether a failed try to take a lock is repeated. That is worthwhile in two cases, once a majority of the Redis nodes is
-   * connected again:
-   * - The try has found the connections dead.
+   * Resolves to whether a failed try to take a lock should be repeated. It first waits until a majority of the Redis nodes is connected
+   * again. A second try is worthwhile in two cases:
+   * - The first try failed because the connections were dead.
    * - The event loop was blocked. ioredis' timeouts then fire before it reads the replies, even those of healthy nodes.
    */
   private async awaitSecondTry(endsAt: number): Promise<boolean> {
     if (performance.now() < endsAt + MAX_TIMER_LAG_MS)
       return !this.hasMajority(isReady) && this.awaitMajority(endsAt);
-    // The event loop was blocked, so ioredis' overdue `socketTimeout` may be about to close the connections. Lets that happen before
-    // checking them.
+    // The event loop was blocked, so ioredis' overdue `socketTimeout` may be about to close the connections. This short sleep lets that
+    // happen first, so that the check below doesn't see those connections as open.
     await sleep(RECONNECT_POLL_MS);
     return this.awaitMajority(performance.now() + this.nodeTimeout);
   }
@@ -480,8 +480,8 @@ function isUnsent(error: Error): boolean {
 }
 
 /**
- * Whether this error means that a Redis node replied with a no: another call has the key, or there is no key to extend. Any other error
- * counts as a missing reply.
+ * Whether this error means that a Redis node has replied with a no: another call has the key, or there is no key to extend. For any other
+ * error, the node is treated as not having replied.
  */
 function isRefusal(error: Error): boolean {
   return error.name === 'ResourceLockedError';

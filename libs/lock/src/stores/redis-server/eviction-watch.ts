@@ -1,9 +1,10 @@
 /**
- * Notices a Redis that can delete locks to free memory.
+ * Detects a Redis that may evict locks to free memory. Even the policy `volatile-lru` does that, because locks have an expiry.
  *
- * Even `volatile-lru` evicts locks, because they have an expiry. So `redisLock()` and `quorumLock()` refuse to start. Later they warn
- * if the policy changes, and if Redis evicts keys, the latter even with `eviction: 'accept'`. For that, each process sends `INFO` every 3
- * seconds, or once a minute while it is idle and eviction is off.
+ * `redisLock()` and `quorumLock()` refuse to start with such a policy, unless they have `eviction: 'accept'`. After the startup, they warn
+ * if the policy changes to one that evicts. They also warn if Redis does evict keys, even with `eviction: 'accept'`.
+ *
+ * To notice that, each process sends `INFO` every 3 seconds, or once a minute while it is idle and eviction is off.
  */
 import type { Logger } from '@nestjs/common';
 
@@ -57,8 +58,8 @@ export class EvictionWatch {
   }
 
   /**
-   * Suppresses the warning that Redis can evict locks until `start` has settled. During the startup, the same text is thrown as an error
-   * ({@link problem}), so the warning would only repeat it.
+   * Suppresses the warning that Redis can evict locks while the application starts, that is, until the promise `start` has settled. The
+   * startup throws the same text as an error ({@link problem}), so the warning would only repeat it.
    */
   holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;

@@ -13,8 +13,8 @@ const REFUSAL =
   /NOPERM|ACL failure|user executing the script|unknown (redis )?(sub)?command|unsupported command|command.* (not (allowed|available|supported)|disabled)/i;
 
 /**
- * Matches the errors of a temporary state of Redis, such as full memory. Their texts can sound like a forbidden command, but must not count
- * as one.
+ * Matches the errors that Redis sends in a temporary state, such as full memory. Their texts can sound as if a command were forbidden, and
+ * must not be mistaken for that.
  */
 const PASSING = /\b(OOM|MISCONF|READONLY|BUSY)\b/;
 
@@ -122,9 +122,9 @@ export async function tryCommands(
 }
 
 /**
- * Whether this error is a reply from Redis, as opposed to a failure of the connection. Before ioredis 6, the name `ReplyError` comes from
- * the class, which a minifier renames. So an error with the property `command` counts too. The only other error with that property is
- * "Command aborted", from a pipeline whose connection has closed.
+ * Whether this error is a reply from Redis, as opposed to a failure of the connection. Replies have the name `ReplyError`, but before
+ * ioredis 6 a minifier can change that name. So they are also recognized by their property `command`. The only other error with that
+ * property is "Command aborted", from a pipeline whose connection has closed.
  */
 export function isErrorReply(error: Error): boolean {
   return error.name === 'ReplyError' || ('command' in error && !error.message.startsWith('Command aborted'));

@@ -22,8 +22,9 @@ import type { Alarm } from './lock-route.types.js';
 const REPLY_TIMEOUT_MS = 1_000;
 
 /**
- * The polling interval of two short waits:
- * - A call whose `waitTime` was used up by a blocked event loop gets extra time for Redis' reply. A block shorter than this is ignored.
+ * Milliseconds between two checks in these short waits:
+ * - A call waits a little beyond its `waitTime` for Redis' reply, because the event loop was blocked. A block shorter than this constant
+ *   earns no extra time.
  * - `confirm()`, which checks that a lock is still held, waits for a reconnect.
  */
 const REPLY_POLL_MS = 10;
@@ -68,7 +69,7 @@ export class RedisCall implements Caller, StrategyLease {
     const { clock } = route;
     this.startedAt = clock.now();
     // The command is sent to Redis only after the current synchronous work, which may take long. So the reply timeout of a call with
-    // `waitTime: 0` starts then, and a waiting call records the time that it has lost.
+    // `waitTime: 0` starts only then. Any other call measures that delay, so that it can wait that much longer for Redis' reply.
     if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + REPLY_TIMEOUT_MS));
     else if (waitTime !== Infinity) {
       this.waitUntil(this.startedAt + waitTime);
@@ -121,12 +122,13 @@ export class RedisCall implements Caller, StrategyLease {
   /**
    * Sets the timer that ends the call's wait at `time`.
    *
-   * A call that has no reply from Redis by then fails as "unavailable", and the option `whenUnavailable: 'run'` would run its method
-   * without the lock. That must not happen while Redis is healthy, so the call gets extra time in two cases:
+   * Without a reply from Redis by then, the call fails as "unavailable". With the option `whenUnavailable: 'run'`, its method would then
+   * run without the lock. That must not happen while Redis is healthy, so the wait is prolonged in two cases:
    * - The event loop was blocked. The blocked time is added, once.
-   * - The call has spent most of its `waitTime` elsewhere, as on its earlier keys. It gets at least {@link MIN_RESPONSE_TIME_MS}.
+   * - Little of the `waitTime` was left for this key, as after waiting for other keys. Redis then gets {@link MIN_RESPONSE_TIME_MS} to
+   *   reply.
    *
-   * @param replyBy - the end of that extra time
+   * @param replyBy - the end of the prolonged wait, once it has begun
    */
   private waitUntil(time: number, replyBy?: number): void {
     if (this.reject === undefined) return;
@@ -151,11 +153,11 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * Whether this lock stays in memory until its `holdAtLeast` is over, even if the process has very many locks. Only then can it be
-   * restored if Redis loses data.
+   * Whether this lock stays in memory until its `holdAtLeast` is over, even if the process has very many locks. Only a lock in memory can
+   * be restored if Redis loses data.
    *
-   * The locks of scheduled jobs need that, or a job could run twice. They are the job's own key, and the key with `@tick:` that marks one
-   * scheduled run as taken. `@tick:` may stand anywhere in the key, because a wrapper of the strategy may add a prefix.
+   * This is true for the locks of scheduled jobs, because a job could otherwise run twice. A job locks its own key, and a key with `@tick:`
+   * for each single run. `@tick:` may stand anywhere in the key, because a wrapper of the strategy may add a prefix.
    */
   get isAlwaysRestored(): boolean {
     return this.request.isFixedJobKey === true || this.key.includes('@tick:');
@@ -248,8 +250,8 @@ export class RedisCall implements Caller, StrategyLease {
     try {
       await this.extendNow(0);
     } catch (error) {
-      // Reads the deadline for a new connection only once. Each broken connection moves that deadline, so connections that keep opening and
-      // breaking would make the loop below endless.
+      // The check has failed, so this waits for a reconnect and tries once more. The deadline for that is read only once. Each broken
+      // connection moves it, so connections that keep opening and breaking would make the loop below endless.
       const deadline = this.connectionDeadline;
       if (!this.expectsConnection(deadline)) throw error;
       do await sleep(REPLY_POLL_MS);
@@ -259,8 +261,8 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * The time until which `confirm()` waits for Redis to be reconnected. It counts from when the connection broke, so that repeated calls of
-   * `confirm()` don't each wait the full time. It is -Infinity if no reconnect is under way.
+   * The time until which `confirm()`, which checks that the lock is still held, waits for a reconnect to Redis. It is measured from when
+   * the connection broke, so that repeated checks don't each wait the full time. It is -Infinity if no reconnect is under way.
    */
   private get connectionDeadline(): number {
     return (this.route.server?.reconnectingSince ?? -Infinity) + REPLY_TIMEOUT_MS;

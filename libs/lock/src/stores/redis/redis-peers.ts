@@ -56,7 +56,7 @@ export class RedisPeers implements LockPeers {
     private readonly process: string,
     private readonly router: Router,
     private readonly clock: LocalClock,
-    /** Takes a lock from the call of this process that has the token. Returns whether it held the lock. */
+    /** Releases a lock by force if its holder in this process has this fencing token. Returns whether that was so. */
     private readonly releaseOwn: (key: string, token: number) => boolean,
     readonly keepsClosed: (key: string) => boolean,
   ) {
@@ -150,7 +150,10 @@ export class RedisPeers implements LockPeers {
     if (this.hasAsked) this.subscribe(connection, this.answers + this.process);
   }
 
-  /** Subscribes again even if the connection is the same, because the Redis server may have ended the subscriptions. */
+  /**
+   * Subscribes again to the Pub/Sub channels on which processes query each other. Unlike `listen()`, it does so even on the same
+   * connection, because Redis may have ended the subscriptions.
+   */
   listenAgain(): void {
     this.connection = undefined;
     this.listen();

@@ -79,8 +79,8 @@ export class LeasePurge {
    * the next cleanup finds the same rows.
    */
   private async run(table: LeaseTable, maxSteps: number): Promise<void> {
-    // How many pages of the table this cleanup scans at least. The more locks were taken since the last cleanup, the more pages. Two are
-    // added, because the scan may start near the end of the table, where the first page is almost empty.
+    // The minimum number of pages that this cleanup scans. It grows with the number of locks taken since the last cleanup. Two pages are
+    // added, because the scan may start near the end of the table, where a page is almost empty.
     const minSteps = 2 + (this.takes * ROWS_PER_TAKE) / ROWS_PER_STEP;
     this.takes = 0;
     let ends = 0;

@@ -74,9 +74,9 @@ export class SerialConnection {
   ): (item: Item) => Promise<Result> {
     let open: Batch<Item, Result> | undefined;
     return async (item) => {
-      // Adds the item to the batch that is waiting for the connection, unless a login to the database has begun since that batch was
-      // queued. If that login fails, the whole batch fails. An item that arrives later deserves a new login attempt, so it starts a new
-      // batch.
+      // Adds the item to the batch that is waiting for the connection. The item starts a new batch instead if a login to the database has
+      // begun since that batch was queued. A failure of that login fails the whole batch, and a later item should get a login attempt of
+      // its own.
       if (open?.loginAt === this.loginAt && open.items.length < MAX_BATCH) {
         open.items.push(item);
         return (await open.done)(item);
@@ -127,7 +127,7 @@ export class SerialConnection {
    * After the connection has failed, rejects the queued work with the same error. Otherwise each piece of work would wait for a timeout of
    * its own.
    *
-   * Recent work stays queued, because the server may be back when its turn comes. Work is recent if it was queued after the last login
+   * Recent work stays queued, because the server may be back by the time it runs. Work is recent if it was queued after the last login
    * began, and less than half a `timeout` ago.
    */
   private shareFailure(error: unknown): void {
@@ -147,8 +147,9 @@ export class SerialConnection {
         if (failure === 'conflict' && tries < MAX_TRIES) continue;
         if (failure !== undefined && failure !== 'read-only') throw error;
         this.drop();
-        // Tries again on a new connection only if an older one failed quickly. That connection may have died unnoticed, or may lead to the
-        // former primary after a failover. A server that didn't respond gets no second try.
+        // The statement is retried on a new connection only if it failed quickly, on a connection that was already open. That connection
+        // may have died unnoticed, or may lead to the former primary after a failover. A server that didn't respond in time gets no second
+        // try.
         if (isNew || performance.now() - sentAt > this.timeout / 2) throw error;
       }
     }

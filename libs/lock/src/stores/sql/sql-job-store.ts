@@ -1,10 +1,10 @@
 /**
- * The records of jobs as rows of a table, which `sql/job-table.ts` describes.
+ * Stores the records of scheduled jobs' runs for `sqlLock()`, in the table that `sql/job-table.ts` describes.
  *
- * - **They have a connection of their own**, so a slow or failing statement delays no lock. It is open only while records are
- *   in use, and nothing is sent by a timer. So an application without jobs has none, and a serverless database can pause.
- * - **A job creates the table**, when its statement misses it. Listing never does. No failure is final, so a table or a right
- *   that comes later works at once.
+ * - **The store has a connection of its own**, so a slow or failing statement delays no lock. The connection is open only while records are
+ *   read or written, and nothing is sent by a timer. So an application without jobs never opens it, and a serverless database can pause.
+ * - **The first job that runs creates the table.** Listing the records never does. A failure is not remembered, so a table or privilege
+ *   that is added later works at once.
  */
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';
 import { LockConfigurationError, LockError, LockUnavailableError } from '../../contracts/lock-error.js';
@@ -165,8 +165,8 @@ export class SqlJobStore implements JobStore {
   }
 
   /**
-   * Whether the error means that the table is missing, has other columns or is forbidden. Retrying doesn't help then, only a migration
-   * does.
+   * Whether the error means that the table is missing or has the wrong columns, or that the user lacks a privilege on it. Only a migration
+   * helps then, and a retry doesn't.
    */
   private isLasting(error: unknown): boolean {
     const failure = failureIn(this.driver, error);

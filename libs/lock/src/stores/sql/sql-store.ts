@@ -1,19 +1,17 @@
 /**
  * The store of `sqlLock()`. It keeps leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no
- * session has state.
+ * session has state. Taking a free lock is one statement, and releasing it is another.
  *
- * **Two connections.** Renewals have their own, so that waiters can't delay them. All else shares the other. They never join a
- * transaction of the application.
+ * **It has two connections**, which never join a transaction of the application. Renewals use one, so that waiters can't delay them.
+ * Everything else uses the main one. Both close while no lock is held or awaited, so that a serverless database can pause. Each opens again
+ * at its next statement.
  *
- * **Notices** (`lease-notices.ts`) use the connection of the renewals, so no take or release waits for one. A third connection could be
- * the one that the server then lacks for a lock. If a notice blocks a renewal, that renewal uses the other connection.
+ * **Reports of stuck locks** (`lease-notices.ts`) are written on the connection for renewals, so that they never delay taking or releasing
+ * a lock. If a report blocks a renewal, the renewal uses the main connection. A third connection for reports might use up the server's last
+ * free one, which a lock may need.
  *
- * **Both close while no lock is held or awaited**, so that a serverless database can pause. Each opens again at its next statement.
- *
- * **A free lock** is one statement to take it, and one to release it.
- *
- * **No process starves.** A waiter that finds the lock held *reserves* the row, unless one that has waited longer did. A reserved lock
- * goes to that waiter only, so a process can't release it and take it again. Waiters read the row until they can take it.
+ * **No process starves.** A waiter that finds the lock held *reserves* it, unless a call that has waited longer did. Only that waiter can
+ * get a reserved lock, so the holder's process can't release it and take it again. Waiters read the row until they can take the lock.
  */
 import {
   LockConfigurationError,
@@ -96,8 +94,8 @@ export class SqlStore implements AdvisingStore {
   private readonly idle: IdleTimer;
   private ready: Ready | undefined;
   /**
-   * Finds or creates the lease table. Each setup is queued on the connection, and is not shared as one cached promise. So if a setup fails,
-   * an operation that arrived while it was running gets a new try, and not the old error.
+   * Finds or creates the lease table. Operations don't share one cached promise for this. So if an attempt fails, an operation that arrived
+   * during it gets a new attempt, and not the old error.
    */
   private readonly findTable: (_: void) => Promise<Ready>;
 
@@ -120,7 +118,11 @@ export class SqlStore implements AdvisingStore {
     this.idle = new IdleTimer(delay, (isStillIdle) => void this.rest(isStillIdle));
   }
 
-  /** @throws {LockConfigurationError} the table is missing, is another one, or may not be used. */
+  /**
+   * Connects to the database at startup, and finds or creates the lease table.
+   *
+   * @throws {LockConfigurationError} the table is missing or has the wrong columns, or the user lacks a privilege on it.
+   */
   async connect(): Promise<void> {
     // Opens the connection for lease renewals at startup, because the database may have no free connection left when the first renewal is
     // due.
@@ -129,8 +131,8 @@ export class SqlStore implements AdvisingStore {
       await this.withTable(() => spare);
     } catch (error) {
       if (error instanceof LockConfigurationError) {
-        // If only the table is unusable, the connections are closed but can reopen, because `connect()` is called again after a migration.
-        // Any other configuration error closes the store for good.
+        // If the problem is the lease table, the connections are closed but can reopen, because `connect()` is called again after a
+        // migration. Any other configuration error closes the store for good.
         await (isTableError(error) ? this.rest(() => true) : this.close());
         throw error;
       }
@@ -163,7 +165,8 @@ export class SqlStore implements AdvisingStore {
       // would lock the row and write to the database's log.
       let row = claim.wasRefused ? await rows.read(id) : undefined;
       if (isOpenFor(owner, row)) {
-        // A new lease lasts for one `ttl`. So a `holdAtLeast` above the `ttl` needs a further statement, which extends the lease.
+        // Tries to take the lock, for one `ttl`. If the call has a longer `holdAtLeast`, the strategy extends the lease afterwards with a
+        // further statement.
         const token = await rows.take({ id, key, owner, duration });
         this.purge.recordTake();
         if (token !== undefined) {
@@ -175,9 +178,9 @@ export class SqlStore implements AdvisingStore {
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
-      // The lock is free, but may be reserved for a call that has waited longer. `undecidedFor` makes this call keep trying, even with
-      // `waitTime: 0`, until the other call takes the lock or its reservation expires. If the other call has died, that takes about half a
-      // second with the default `retryDelay`.
+      // The lock is free, but may be reserved for a waiter that has waited longer. `undecidedFor` makes this call keep trying, even with
+      // `waitTime: 0`, until that waiter takes the lock or its reservation expires. If that waiter has died, this takes about half a second
+      // with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }

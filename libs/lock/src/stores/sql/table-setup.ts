@@ -29,9 +29,9 @@ export function scriptAdvice(
 }
 
 /**
- * Finds the lease table, or creates it. It looks first, because even CREATE TABLE IF NOT EXISTS needs the right to create.
+ * Finds the lease table, or creates it. It looks first, because even CREATE TABLE IF NOT EXISTS needs the privilege to create tables.
  *
- * @throws {LockConfigurationError} the table is missing, is another one, or may not be used.
+ * @throws {LockConfigurationError} the table is missing or has the wrong columns, or the user lacks a privilege on it.
  */
 export async function setUpTable(driver: SqlDriver, settings: TableSettings, run: Run): Promise<LeaseTable> {
   const { strategy, createTable } = settings;
@@ -41,8 +41,8 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
     throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
-  // An extra hint for the error about a missing table: the table may belong in another schema. The hint would be dangerous if the table
-  // exists. Other servers may have their locks in it, and a server that switched to another schema would not exclude them.
+  // A hint that is added to the error only if the table is missing: the table may belong in another schema. If the table exists, the hint
+  // would be dangerous. Other servers may keep their locks in it, and a server that switched to another schema would not exclude them.
   const elsewhere =
     settings.schema === undefined && driver.id === 'postgres'
       ? ' If it belongs in another schema, give sqlLock() the option schema on all servers.'

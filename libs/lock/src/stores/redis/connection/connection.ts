@@ -15,8 +15,8 @@ import type { ServerMetadata } from './server-info.js';
 const MAX_SILENCE = 2_000;
 
 /**
- * If a reply takes this many milliseconds longer than a usual round trip, a second connection is tried. It is short, because a call with
- * `waitTime: 0` has only one second for both tries.
+ * If a reply is this many milliseconds later than usual, the connection may be dead, and a second one is opened. The time is short, because
+ * a call with `waitTime: 0` has only one second to try both connections.
  */
 const SUSPECT_SILENCE = 250;
 
@@ -36,8 +36,8 @@ export class SilenceError extends Error {}
 export interface ConnectionOwner {
   ended(reason: Error): void;
   /**
-   * Called when a reply from Redis is overdue, so the connection may be dead: see {@link Connection.isSuspect}. It is called once until
-   * Redis replies again, and once for each failed check of the Pub/Sub socket.
+   * Called when the connection may be dead: see {@link Connection.isSuspect}. That happens when a reply from Redis is overdue, and isn't
+   * repeated until Redis has replied again. It also happens for each failed check of the Pub/Sub socket.
    */
   suspected(): void;
 }
@@ -264,8 +264,8 @@ export class Connection implements ServerConnection {
   }
 
   private uncork(stream: Redis['stream']): void {
-    // If only the buffered commands await a reply, their timeout starts now, when they are really sent. The work that created them may have
-    // blocked the event loop for long.
+    // The buffered commands are really sent only now, maybe after the event loop was blocked for long. So the reply timeout restarts here,
+    // unless an earlier command is still waiting for its reply.
     if (this.pendingReplies <= this.corked) this.heardAt = this.localClock.now();
     this.corked = 0;
     stream.uncork();

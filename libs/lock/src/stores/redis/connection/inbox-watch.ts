@@ -35,7 +35,7 @@ export class InboxWatch {
     if (now < this.checkedAt + CHECK_PAUSE_MS) return;
     this.checkedAt = now;
     let hasReplied = false;
-    // A rejection counts as a reply too. If the socket has closed, the connection notices that by itself.
+    // Even an error reply shows that the socket is alive. If the error is that the socket has closed, `Connection` notices that by itself.
     const onReply = (): void => {
       hasReplied = true;
       this.isSilent = false;

@@ -50,13 +50,13 @@ export interface PreflightResult {
   /** Whether the messages that give a lock to a waiter use sharded Pub/Sub (SPUBLISH) instead of ordinary Pub/Sub. */
   readonly sharded: boolean;
   /**
-   * What Redis forbids although no lock works without it: an essential command or channel, or WAIT with the option `replicas`. Any item
-   * here fails the startup.
+   * The things that locks can't work without, but that Redis forbids: an essential command or channel, or WAIT if the option `replicas` is
+   * set. Any item here fails the startup.
    */
   readonly missing: readonly string[];
   /**
-   * What Redis forbids although locks may still work, so the startup only warns. For example, an ACL that allows exactly the application's
-   * lock keys rejects the made-up test keys, and on a Cluster the test channel.
+   * The things that Redis has forbidden in the test, but that locks may not need. The startup only warns about them. For example, an ACL
+   * that allows exactly the application's lock keys rejects the made-up test keys, and on a Cluster the test channel.
    */
   readonly doubts: readonly string[];
 }
@@ -85,8 +85,8 @@ export async function runPreflight(
   if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
   const isKeyRefused = refusedIn(replies, 'key').length > 0;
   if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
-  // Chooses the keys for the Pub/Sub test below. If the test script above has failed, none are used. A Cluster node may have redirected the
-  // script's key to another node, and would then redirect that key's channel too.
+  // Chooses the keys for the Pub/Sub test below. It gets none if the test of EVAL above has failed. The cause may be that the key belongs
+  // to another Cluster node, and then the key's channel can't be tested on this node either.
   const keys = replies.get('EVAL') === 0 ? settings.keys : [];
   const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
   if (channel === undefined) return { sharded, missing, doubts };
@@ -98,10 +98,11 @@ export async function runPreflight(
       `the channels ${channel.replace(/(\{[^{]*|[^:]*)$/, '*')}`,
     );
   }
-  // If the test message was lost with sharded Pub/Sub, this tries ordinary Pub/Sub instead. Sharded messages get lost when one endpoint
-  // hides several shards, as with Redis Enterprise, because a script reaches only the channels of its own shard.
-  // If ordinary Pub/Sub loses the message too, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl` to
-  // get a released lock.
+  // If the test message didn't arrive through sharded Pub/Sub, this tries ordinary Pub/Sub instead. Sharded messages get lost when one
+  // endpoint hides several shards, as with Redis Enterprise, because a script reaches only the channels of its own shard.
+  //
+  // If the message doesn't arrive that way either, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl`
+  // to notice that a lock was released.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
   const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
   const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;

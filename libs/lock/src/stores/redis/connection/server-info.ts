@@ -5,7 +5,7 @@ import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { fieldsOf, type ServerInfo } from '../../redis-server/eviction-watch.js';
 import { replyTo, isErrorReply, refusedBy } from '../../redis-server/rejected-commands.js';
 
-/** How long one handshake waits for a server that loads its data. */
+/** How long an attempt to connect waits while Redis is still loading its data from disk. */
 const MAX_LOADING_WAIT_MS = 1_000;
 
 /**
@@ -19,7 +19,7 @@ export interface ServerMetadata {
   readonly info: ServerInfo;
   /** Redis' `run_id`, which changes with every start of the server. Undefined if INFO is forbidden. */
   readonly runId: string | undefined;
-  /** Milliseconds of Redis' clock at which the server started, at the latest. */
+  /** When the server started, in milliseconds of Redis' clock. It is an estimate, and the real start may be slightly earlier. */
   readonly startedAt: number | undefined;
   /** Whether the server has been a replica at some time since it started. Redis reports that from version 7 on. */
   readonly wasReplica: boolean;

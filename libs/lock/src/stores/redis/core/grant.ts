@@ -10,14 +10,14 @@ import type { ReportedGrant } from './reply-parser.js';
 export interface Entry {
   readonly id: number;
   /**
-   * How many calls of this process may get the lock, one after another, when this queue entry's turn comes. Redis reserves a fencing token
-   * for each of them.
+   * How many calls of this process may hold the lock, one after another, once Redis grants it to this queue entry. Redis reserves a fencing
+   * token for each of those calls.
    */
   count: number;
   readonly lease: number;
   /**
-   * If Redis loses its data, it gives the lock to nobody for this many milliseconds, so that a holder can restore its lock. This is the
-   * longest such time ({@link gracePeriodOf}) among the calls that share this queue entry.
+   * After a loss of data, Redis gives the lock to nobody for this many milliseconds, so that the previous holder can restore it. If several
+   * calls share this queue entry, it is the longest time that any of them needs ({@link gracePeriodOf}).
    */
   gracePeriod: number;
   /** How many holders the lock may have at once, including this queue entry's own. With a limit above 1, the entry is for a single call. */
@@ -28,8 +28,8 @@ export interface Entry {
   readonly askedAt: number;
   ticket: string;
   /**
-   * Calls are numbered in order of arrival (`Waiter.order`). This is the number of the last call that may share this queue entry. It is
-   * Infinity with the option `bypass`, which lets later calls join too.
+   * The arrival number (`Waiter.order`) of the last call that shares this place in Redis' queue. It is Infinity with the option `bypass`,
+   * which lets calls that arrive later join this place, and so overtake other processes.
    */
   last: number;
   /** How many waiting calls share this queue entry. */
@@ -42,7 +42,10 @@ export interface Entry {
    * cancelled when its calls leave.
    */
   isKnown: boolean;
-  /** The time on Redis' clock at which Redis last reported this queue entry as waiting or granted. It shows which messages are outdated. */
+  /**
+   * When Redis last reported the state of this queue entry, by Redis' clock. A Pub/Sub message that is older than this is outdated, and is
+   * ignored.
+   */
   reportedAt: number;
 }
 
@@ -55,8 +58,8 @@ export function textOf({ id, count, lease, limit }: Entry): string {
 interface Holder {
   readonly call: Caller;
   /**
-   * The token of the `Grant` through which this call first got the lock. It can differ from the current grant's token, if Redis has lost
-   * its data and has granted the lock to this process again. A forced release may still name this older token.
+   * The fencing token under which Redis first granted the lock that this call holds. If Redis loses its data and grants the lock to this
+   * process again, the new `Grant` has another token. This one is kept because a forced release may still name it.
    */
   readonly grantToken: string;
   /** The time until which the holder has asked to extend the lock, while Redis' reply is pending. 0 if no extension is pending. */
@@ -74,34 +77,34 @@ export class Grant {
    */
   readonly token: string;
   /**
-   * The places in Redis' waiting queue that have got the lock, in the text format of the Lua scripts. It is kept to identify them in later
-   * commands.
+   * The entries of Redis' waiting queue for which this lock was granted, in the text format of the Lua scripts. Later commands, such as
+   * renewals, send this text back to identify those entries.
    */
   readonly text: string;
   /** For how many calls of this process Redis has granted the lock at once. They hold it one after another. */
   readonly count: number;
   /**
-   * Calls are numbered in order of arrival (`Waiter.order`). This process may pass the lock on to its own calls only up to this number. A
-   * later call has to queue in Redis, or it would overtake the waiters of other processes.
+   * The arrival number (`Waiter.order`) of the last call that this process may pass the lock to without asking Redis. A call that arrived
+   * later has to queue in Redis, or it would overtake the waiters of other processes.
    */
   readonly last: number = 0;
   readonly lease: number = 0;
   /**
-   * If Redis loses its data, it gives the lock to nobody for this many milliseconds, so that a holder can restore its lock. This is the
-   * longest such time ({@link gracePeriodOf}) among the calls for which Redis has granted the lock.
+   * After a loss of data, Redis gives the lock to nobody for this many milliseconds, so that this process can restore it. If Redis has
+   * granted the lock for several calls, it is the longest time that any of them needs ({@link gracePeriodOf}).
    */
   readonly gracePeriod: number = 0;
   /** How many holders the lock may have at once. It is 1 for an exclusive lock. */
   readonly limit: number = 1;
   /**
-   * How many calls of this process have held the lock since Redis granted it. The lock is passed on to further calls until this reaches
-   * `count`. `extend()` sets it to `count` at once, to stop that.
+   * How many calls of this process have held the lock since Redis granted it. The process passes the lock from one of its calls to the next
+   * until this number reaches `count`. `extend()` raises it to `count`, so that an extended lock isn't passed on.
    */
   served = 0;
   holder: Holder | undefined;
   /** The fencing token of the call that holds the lock, or of the last call that held it. */
   holderToken: number | undefined;
-  /** The end of the last holder's `holdAtLeast`. Until then the lock stays closed for other processes. */
+  /** When the last holder's `holdAtLeast` ends. Until then no other call can get the lock, even if that holder has released it. */
   keptUntil = 0;
   /** The local time at which the lease ends. From then on, another process may have the lock. */
   deadline: number;
@@ -113,13 +116,16 @@ export class Grant {
   /** When the holder last called `extend()`. */
   private extendedAt = -Infinity;
   /**
-   * How far Redis' replicas are in confirming this lock. `WAIT` covers only the writes of its own connection. So the lock first has to be
-   * written on the current connection, then `WAIT` is sent (`asked`), and then enough replicas have it (`done`).
+   * The progress in getting Redis' replicas to confirm this lock with the command `WAIT`:
+   * - `not written`: the current connection hasn't written the lock yet, and `WAIT` covers only the writes of its own connection.
+   * - `written`: `WAIT` can be sent.
+   * - `asked`: `WAIT` was sent.
+   * - `done`: enough replicas have the lock.
    */
   replication: 'not written' | 'written' | 'asked' | 'done';
   /**
-   * Identifies the connection on which Redis has granted or last renewed the lock. If Redis then lacks the lock on that same connection, a
-   * restart can't be the cause.
+   * The connection on which Redis has granted or last renewed the lock. If the lock vanishes while that connection is still open, Redis
+   * can't have restarted, so somebody may have deleted the lock.
    */
   confirmedIn: Conversation | undefined;
   /** When Redis last confirmed that this process has the lock. */
@@ -156,24 +162,24 @@ export class Grant {
   }
 
   /**
-   * The local time at which this process stops keeping the lock. That is normally the end of the lease. If the holder has finished, and
-   * only its `holdAtLeast` keeps the lock closed, it is the end of `holdAtLeast` if that comes first.
+   * The local time at which this process gives the lock up. That is normally the end of the lease. After the holder has finished, the
+   * process keeps the lock only for the holder's `holdAtLeast`, which may end sooner.
    */
   get endsAt(): number {
     const { deadline, holder, keptUntil } = this;
     return holder === undefined && keptUntil > 0 ? Math.min(deadline, keptUntil) : deadline;
   }
 
-  /** Whether a call holds the lock, or the `holdAtLeast` of an earlier call still keeps it closed. */
+  /** Whether a call holds the lock, or a finished call's `holdAtLeast` still keeps other calls from taking it. */
   isInUse(now: number): boolean {
     return this.holder !== undefined || this.keptUntil > now;
   }
 
   /**
-   * Whether too little of the lease is left to give the lock to this call, so that the lease must be renewed first. The call needs half a
-   * `ttl`, in case it starts slowly. It also needs its whole `holdAtLeast`, or a crash would free the lock too early.
+   * Whether the lease must be renewed before this call gets the lock, because too little of it is left. The call needs half a `ttl`, in
+   * case it starts slowly. It also needs its whole `holdAtLeast`, or a crash would free the lock too early.
    *
-   * It is false right after a full renewal. The lease is then short only because the reply was slow, and another renewal would do no
+   * The result is false right after a full renewal, even if the lease is short. The reply was slow then, and another renewal would do no
    * better.
    */
   isTooShortFor(call: Caller, now: number): boolean {
@@ -193,28 +199,29 @@ export class Grant {
   }
 
   /**
-   * Removes the current holder, which has released the lock. With `lostBy`, the holder is told that it has lost the lock for that reason.
+   * Removes the current holder. Without `lostBy`, the holder has released the lock. With `lostBy`, the holder is told that it has lost the
+   * lock for that reason.
    */
   endHolder(lostBy?: string): void {
     const { holder } = this;
     if (holder === undefined) return;
     this.holder = undefined;
-    // Frees the lock at once if the call's `holdAtLeast` has been reset to 0. That happens when a call gives the lock back without having
-    // run its method.
+    // A call that gives the lock back without having run its method resets its `holdAtLeast` to 0. The next call may then take the lock at
+    // once.
     if (holder.call.holdAtLeast === 0) this.keptUntil = 0;
     if (lostBy !== undefined) holder.call.lost(lostBy);
     if (holder.extendUntil > 0) holder.call.extended(lostBy === undefined ? undefined : new Error(lostBy));
   }
 
-  /** Takes the lock from its holder, and ends the `holdAtLeast` of that call. */
+  /** Releases the lock by force: tells the holder that it has lost the lock, and cancels the rest of the holder's `holdAtLeast`. */
   forceHolder(): void {
     this.endHolder('it was released by force');
     this.keptUntil = 0;
   }
 
   /**
-   * Continues the current holder of an older grant under this new grant. Redis has lost the lock's data, but has then granted the lock to
-   * this process again, so the holder needn't be interrupted.
+   * Moves the holder of an older lease to this new one. That is needed when Redis has lost its data, and has then granted the same lock to
+   * this process again. The running holder needn't be interrupted then.
    */
   takeOver({ holder, holderToken, keptUntil }: Grant, now: number): void {
     this.holder = holder;
@@ -261,8 +268,8 @@ export class Grant {
   /**
    * Records that Redis has confirmed the lock until `deadline`.
    *
-   * @param isReply - true for a reply to a command on the current connection, and false for a Pub/Sub message. Redis' `WAIT` covers only
-   *   the writes of its own connection, so only after a reply can `WAIT` show that the replicas have the lock.
+   * @param isReply - true if the confirmation is a reply on the current connection, and false for a Pub/Sub message. Only after a reply can
+   *   `WAIT` check that the replicas have the lock, because `WAIT` covers only the writes of its own connection.
    */
   confirm(deadline: number, now: number, isReply: boolean): void {
     if (isReply && this.replication === 'not written') this.replication = 'written';
@@ -278,8 +285,8 @@ export class Grant {
     this.renewedAt = now;
     this.renewedFor = left;
     this.confirm(deadlineOf(sentAt, left), now, isCurrent);
-    // Reports success to a holder that waits in `extend()`, but only if this renewal was sent after that call. An older renewal doesn't
-    // prove that the holder still has the lock, because another process may have got it since.
+    // If the holder is waiting in `extend()`, reports success to it, but only if this renewal was sent after `extend()` was called. An
+    // older renewal doesn't prove that the holder still has the lock, because another process may have got it since.
     if (sentAt < this.extendedAt) this.renewAt = renewAt;
     else if (this.holder !== undefined && this.holder.extendUntil <= this.deadline)
       this.endExtension(undefined);
@@ -310,16 +317,18 @@ export class Grant {
     if (this.renewAt === Infinity) return;
     const ttl = this.holder?.call.ttl ?? this.lease;
     this.renewAt = this.confirmedAt + ttl / 3;
-    // Renews earlier if needed, so that a holder always has two thirds of its `ttl` left. This rule is skipped without a holder. A renewal
-    // doesn't lengthen the lease then, so the rule would trigger renewals endlessly.
+    // Renews earlier if needed, so that a holder always has two thirds of its `ttl` left. This applies only while a call holds the lock. At
+    // other times a renewal doesn't lengthen the lease, so this rule would trigger renewals endlessly.
     if (this.holder !== undefined) this.renewAt = Math.min(this.renewAt, this.deadline - (ttl * 2) / 3);
   }
 }
 
 /**
  * Returns the time until which a holder can rely on a lease that began at `beganAt`. It leaves a margin for late timers, and for clocks
- * that count whole milliseconds. The result is rounded down to a hundredth of the lease, so that thousands of locks are renewed at the same
- * moment, and share timers and packets.
+ * that count whole milliseconds.
+ *
+ * The result is rounded down to a multiple of 1 % of the lease. Many locks then get the same deadline, so their renewals can share timers
+ * and packets.
  */
 export function deadlineOf(beganAt: number, lease: number): number {
   const window = lease / 100;
@@ -340,17 +349,17 @@ export function leaseOf({ ttl, holdAtLeast }: Caller): number {
 }
 
 /**
- * The least time that a holder with a long `holdAtLeast` gets to reconnect and restore its lock after Redis has lost data, in milliseconds.
- * It matters if the holder's `ttl` is shorter.
+ * The milliseconds that a holder gets to reconnect and restore its lock after Redis has lost data. It is used only for calls with a long
+ * `holdAtLeast` and a `ttl` shorter than this: see {@link gracePeriodOf}.
  */
 const RECONNECT_TIME = 10_000;
 
 /**
- * Returns the grace period for a call. After Redis may have lost its data, it grants the lock to nobody for this long, so that a holder
- * which Redis has forgotten can restore its lock.
+ * Returns a call's grace period: how long Redis gives the lock to nobody after it may have lost its data. In that time, a holder that Redis
+ * has forgotten can restore its lock.
  *
- * The period is as long as the call's lease. It is capped at the `ttl` or 10 seconds, whichever is longer, so that a `holdAtLeast` of hours
- * doesn't keep all servers from running the next job.
+ * The period is as long as the call's lease, which includes its `holdAtLeast`. But a `holdAtLeast` of hours must not block the lock for
+ * hours, and make all servers skip the next job. So the period is at most the `ttl` or 10 seconds, whichever is longer.
  */
 export function gracePeriodOf(call: Caller): number {
   return Math.min(leaseOf(call), Math.max(Math.ceil(call.ttl), RECONNECT_TIME));

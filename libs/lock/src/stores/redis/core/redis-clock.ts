@@ -7,8 +7,8 @@
 export const DRIFT = 0.001;
 
 /**
- * What one process knows about the difference between Redis' clock and its own: an upper bound. A reply that carries
- * Redis' time was written after its command was sent, so Redis' clock is ahead by at most `redisNow - sentAt`.
+ * Estimates how far Redis' clock is ahead of this process's clock, so that times in Redis' replies can be converted to local times. The
+ * estimate is an upper bound: Redis writes a reply after its command was sent, so its clock is ahead by at most `redisNow - sentAt`.
  */
 export class RedisClock {
   private ahead: number | undefined;
@@ -22,8 +22,9 @@ export class RedisClock {
     const atMost = redisNow - sentAt;
     const atLeast = redisNow - receivedAt - 1;
     const known = this.bound(receivedAt);
-    // Each reply gives an upper bound (`atMost`) for how far Redis' clock is ahead. The earlier bound is kept if it is lower, and so more
-    // precise. But if it is even below `atLeast`, it can't be right any more: one of the clocks has been adjusted.
+    // This reply shows that Redis' clock is ahead of the local one by between `atLeast` and `atMost`. The earlier upper bound (`known`) is
+    // kept if it lies in that range, because it is more precise. If it is below the range, one of the clocks was adjusted, and it is
+    // replaced.
     if (known !== undefined && known < atMost && known >= atLeast) return;
     this.ahead = atMost;
     this.observedAt = receivedAt;

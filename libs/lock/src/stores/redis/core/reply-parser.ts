@@ -4,8 +4,8 @@
 export interface LockReport {
   readonly now: number;
   /**
-   * When the first lease on the lock expires, or when a lock that is closed without a holder opens again. It is in the past if the lock is
-   * free.
+   * When the lock's earliest lease expires. If the lock has no holder but is blocked, as by `holdAtLeast`, it is when that block ends. It
+   * is in the past if the lock is free.
    */
   readonly ends: number;
   /**
@@ -24,8 +24,8 @@ export interface LockReport {
    */
   readonly tickets: ReadonlyMap<number, string>;
   /**
-   * Set if the command tried to release locks that had already vanished from Redis. `tokens` are their fencing tokens. `counter` is the
-   * lock's token counter before the command, which helps to tell whether the key was deleted.
+   * Set if the command tried to release leases that had already vanished from Redis. `tokens` are their fencing tokens. `counter` is the
+   * last fencing token that Redis knew before the command. If it is lower than one of `tokens`, the lock's key was deleted.
    */
   readonly missed: { readonly counter: string; readonly tokens: readonly string[] } | undefined;
 }
@@ -34,11 +34,11 @@ export interface ReportedGrant {
   /** When the lease expires, by Redis' clock. */
   readonly ends: number;
   /**
-   * Redis can grant a lock to several calls of this process at once, which then hold it in turn. This is the first call's fencing token, as
-   * 16 digits.
+   * The fencing token, as 16 digits. Redis can grant a lock for several calls of this process, which hold it one after another. This is
+   * then the token of the first call.
    */
   readonly token: string;
-  /** The places in Redis' waiting queue that have got the lock, as the unparsed text from the Lua script. */
+  /** The entries of Redis' waiting queue for which the lock was granted, as the unparsed text from the Lua script. */
   readonly text: string;
   readonly entryIds: readonly number[];
   /**
@@ -57,8 +57,8 @@ export const Code = {
   /** A forced release found the lock free. */
   FREE: 'N',
   /**
-   * A forced release by token did nothing. Redis has granted the lock to a batch of calls of one process, which hold it in turn, and only
-   * that process knows whether it is this token's turn.
+   * Redis can't do a forced release of one fencing token by itself. It has granted the lock for several calls of one process, which hold it
+   * one after another. Only that process knows which of them has the lock now.
    */
   BATCH: 'B',
   /** A Pub/Sub message that tells the holder that its lock was released by force. */

@@ -1,6 +1,6 @@
 /**
- * A Redis that has restarted may have forgotten held locks. This file decides after which starts a grace period keeps locks closed, so that
- * their holders can reclaim them.
+ * A Redis that has restarted may have forgotten held locks. So for a grace period nobody gets a lock, while the previous holders restore
+ * theirs. This file decides which starts of Redis get such a grace period.
  */
 import type { RecentStart } from './lock-core.types.js';
 import type { RedisClock } from './redis-clock.js';
@@ -17,11 +17,11 @@ import { ServerStart } from './server-start.js';
 export type AfterRestart = 'seen' | 'young' | 'always';
 
 /**
- * If a process first connects to a Redis that has run for less than this time, it takes no lock until the time is over. Redis may have
- * restarted and forgotten held locks, and their holders need time to restore them.
+ * If a process first connects to a Redis that has run for less than this time, it takes no lock until Redis has run that long. Redis may
+ * have restarted and forgotten held locks, and their holders need time to restore them.
  *
- * The value is the default `ttl`. It is enough for longer ones too, because holders restore their locks as soon as they have reconnected.
- * As it is the same for all locks, an application can wait it out once at startup.
+ * The value equals the default `ttl`. It is enough for a longer `ttl` too, because holders restore their locks as soon as they reconnect.
+ * So one value fits all locks, and an application has to wait only once, at startup.
  */
 export const RECENT_START_MS = 10_000;
 

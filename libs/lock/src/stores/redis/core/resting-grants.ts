@@ -37,7 +37,7 @@ export class RestingGrants {
     this.wakeAt = Math.min(this.wakeAt, until);
   }
 
-  /** Removes a lease from those that are set aside. Returns whether it was among them. */
+  /** Removes a lease from this collection of leases that need no renewal yet. Returns whether the lease was in it. */
   delete({ token }: Grant): boolean {
     this.byCall.delete(this.byToken.get(token)?.call);
     const wasResting = this.byToken.delete(token);

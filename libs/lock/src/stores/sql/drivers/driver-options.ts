@@ -50,8 +50,8 @@ export function urlAmong(
 }
 
 /**
- * Parses an `ssl` option that is given as text. Without such a text it returns the same object, because the application may renew the
- * settings in that object.
+ * Parses an `ssl` option that is given as a string, such as `'true'`. If nothing needs to change, it returns the same `options` object and
+ * not a copy, because the application may update that object later.
  */
 export function withTls(options: object, kind: Kind): object {
   const { ssl: given } = options as Options;

@@ -67,8 +67,8 @@ const READ_ONLY = 1290;
 const CHECK_WRITABLE = "SET @is_writable = ~0 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF'))";
 
 /**
- * Every write must check that the server isn't a read-only replica. This query tests whether that check ({@link IS_WRITABLE}) can be
- * embedded in the write itself, and returns `setting` = 0 if so. There are two conditions:
+ * A query that tests whether the check for a read-only replica ({@link IS_WRITABLE}) can be embedded in each write statement, which is
+ * faster than a separate check. It returns `setting` = 0 if so. That needs two things:
  * - The server's `read_only` is a number, and not a word such as `OFF`.
  * - Replication isn't statement-based. Replicas would otherwise run the check too, and fail it.
  */

@@ -81,8 +81,8 @@ function joinedTls(ofMode: object | undefined, ssl: unknown): unknown {
 }
 
 /**
- * Returns the names of the options, such as `port`, that fill in a part that the URL lacks. pg ignores them beside a URL. An option is left
- * out if pg's default or its `PG…` environment variable has the same value.
+ * Returns the names of the options that pg would silently ignore because a URL is given, such as `port` beside a URL without a port. An
+ * option isn't listed if ignoring it is harmless, because pg's default or its `PG…` environment variable has the same value.
  */
 function ignoredByPg(options: object, parts: Readonly<Record<string, unknown>>): readonly string[] {
   const defaults: typeof parts = { host: 'localhost', port: '5432', database: parts['user'] };
