@@ -36,8 +36,8 @@ export function checkMikroOrmSetup(
   const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
   const hasFork =
     (isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm));
-  // If `MikroOrmModule` has a `scope`, each call needs MikroORM's request context. Some code, such as a seed script, may run without that
-  // context. The startup can't foresee that, so `checkCall` looks for the context before each call.
+  // Whether each locked call must check that it runs inside MikroORM's request context. A call needs that context if `MikroOrmModule` has a
+  // `scope`. Some code may run without the context, such as a seed script, and the startup can't foresee that.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
     if (hasFork) throw new LockConfigurationError(FIXED_FORK_MESSAGE);
@@ -52,7 +52,8 @@ function isFork(instance: unknown, { em }: MikroOrm): boolean {
   if (!isManager(instance) || instance.getConnection() !== em.getConnection()) return false;
   // The ORM's own entity manager is no fork. A provider may be a proxy of that manager, so its flag `global` is checked too.
   if (instance === em || Reflect.get(instance, 'global') === true) return false;
-  // MikroORM 7 declares `useContext` as private. By default, a fork of the ORM's own entity manager ignores the context.
+  // A fork joins the request context only with `useContext: true`, which is not the default. `Reflect.get` is needed because MikroORM 7
+  // declares that property as private.
   return Reflect.get(instance, 'useContext') !== true;
 }
 

@@ -26,8 +26,8 @@ export interface OrmCheckReport {
   /** Lines for the startup log. */
   readonly notes: readonly string[];
   /**
-   * The error message for a lock that omits the option `transaction`. It is set only with MikroORM, where such a lock can lose updates. The
-   * caller puts the method's name in front of the message.
+   * The error message for a locked method that omits the option `transaction`. It reads as a sentence once the method's name is put in
+   * front of it. Set only if the application uses MikroORM, where omitting the option can lose updates.
    */
   readonly missingChoiceMessage: string | undefined;
 }

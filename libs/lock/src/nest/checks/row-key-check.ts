@@ -6,10 +6,11 @@ import type { LockStrategyProvider } from '../../core/execution/lock-strategy.pr
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 
 /**
- * With `typeormLock()`, a resource can be mapped to an entity, so that its keys lock rows. This returns warnings about keys of such a
- * resource that can never name a row. These are no errors, because the application's other methods still work.
+ * Returns startup warnings about keys that should lock a database row, but can never match one. With `typeormLock()`, a key such as
+ * `stock:<id>` can be mapped to the rows of an entity. A bad key doesn't fail the startup, because the application's other methods still
+ * work.
  *
- * @throws {LockConfigurationError} a method has `holdAtLeast` on a row that is found by a text column: see {@link checkRowHold}.
+ * @throws {LockConfigurationError} a method has `holdAtLeast`, and its row is looked up by a text column. See {@link checkRowHold} for why.
  */
 export function checkRowKeys(
   strategies: LockStrategyProvider,

@@ -37,9 +37,9 @@ export function checkTransactionChoices(
 }
 
 /**
- * Whether a locked method probably writes database rows, and so must set the option `transaction` explicitly. Two kinds of method are
- * exempt. One is a job (`whenBusy: 'skip'`), whose steps have their own transactions. The other has a lock that several calls may hold at
- * once.
+ * Whether a locked method probably writes database rows. Such a method must set the option `transaction` explicitly. These are exempt:
+ * - A job (`whenBusy: 'skip'`), which typically commits its work in steps of its own.
+ * - A method whose lock lets several calls run at once, as with `limit: 5`.
  */
 function guardsRows({ options }: LockedMethod): boolean {
   return Reflect.get(options, 'whenBusy') !== 'skip' && limitOf(options) === undefined;

@@ -69,7 +69,8 @@ export async function waitForClose(response: HttpResponse): Promise<void> {
   let stopListening: (() => void) | undefined;
   await new Promise<void>((resolve) => {
     stopListening = onClose(raw, resolve);
-    // Some serverless adapters never emit `close` on a response, so `finish` counts too. Node itself emits `close` right after `finish`.
+    // Also resolve on `finish`, because some serverless adapters never emit `close` on a response. Node itself emits `close` right after
+    // `finish`.
     raw.once('finish', resolve);
   });
   stopListening?.();

@@ -159,8 +159,8 @@ class HandlerRun {
    */
   private readonly onUnsubscribe = (): void => {
     if (this.handler.isEventStream) return this.end();
-    // Nest wraps a handler's promise in an Observable, so a handler that has emitted no value yet may be a promise. A promise can't be
-    // cancelled, so the handler keeps its lock.
+    // If the handler has emitted no value yet, let it run on with its lock. It may have returned a promise, which Nest wraps in an
+    // Observable, and a promise can't be cancelled.
     if (this.last === undefined) return;
     if (hasSentHeaders(this.handler)) this.end();
     else this.endSoon();
@@ -172,7 +172,8 @@ class HandlerRun {
   }
 
   private end(): void {
-    // The Observable is cut off halfway. Fail with a `LockError`, so that `noRollbackFor` can't commit half of the handler's work.
+    // The handler's Observable has not completed, so its transaction must be rolled back. The error is a `LockError`, because the option
+    // `noRollbackFor` can't exempt those. Another error might commit half of the handler's work.
     if (this.isTransactional && this.isUnfinished)
       this.fail(new LockConfigurationError('it did not end in time'));
     else this.resolve();

@@ -109,8 +109,8 @@ function checkOrder(label: string, classes: readonly InterceptorClass[], lock: I
 }
 
 /**
- * Whether a route that may write sends its own response, with `@Res()` and no `passthrough`. Such a route would respond before its
- * transaction commits. A GET doesn't count, as it is likely a download.
+ * Whether a route sends its own response, with `@Res()` and no `passthrough`. Such a route would respond before its transaction commits.
+ * Returns false for GET and HEAD routes, which are probably downloads and write nothing.
  */
 function sendsOwnResponse(owner: object, name: string, handler: object): boolean {
   const parameters = Object.keys((Reflect.getMetadata(PARAMETERS, owner, name) ?? {}) as object);

@@ -34,8 +34,8 @@ export class ConsumerTracker {
   private hasHandler = false;
 
   /**
-   * Whether a microservice's server may still deliver events to a handler. An older Nest doesn't list its servers, but closes them last, so
-   * they count as open.
+   * Whether a microservice's server may still deliver events to a handler. Older versions of Nest don't reveal their servers. The servers
+   * are then assumed to be open, because those versions close them at the very end of the shutdown.
    */
   get isAnyOpen(): boolean {
     return this.hasHandler && (this.isOpen.size === 0 || [...this.isOpen.values()].includes(true));

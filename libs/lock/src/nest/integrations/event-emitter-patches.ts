@@ -24,7 +24,8 @@ export function watchEmitters(modules: ModulesContainer): void {
       attempt(() => {
         const provider = Object(instance) as object;
         if ('emitAsync' in provider && hasMethods(provider, 'emit', 'onAny')) watchEventEmitter(provider);
-        // For a CQRS `EventBus`, wrap its subject and not `publish()`, because the result of a custom publisher can be awaited.
+        // This is the `EventBus` of `@nestjs/cqrs`. Wrap its RxJS subject, which calls the event handlers without waiting for them. Don't
+        // wrap `publish()`, because with a custom publisher the application can await that method.
         else if ('publishAll' in provider && 'subject$' in provider)
           watchEventBus(provider.subject$ as object);
       });
@@ -63,14 +64,14 @@ function isNeverAwaited(listener: Method, options: ListenerOptions | undefined):
 }
 
 /**
- * Wraps an event listener that `emitAsync()` doesn't await. The wrapper tells the library that the listener runs independently of the code
- * that has emitted the event, as it does after `emit()`. That holds even while `emitAsync()` still awaits another listener.
+ * Wraps an event listener that `emitAsync()` doesn't await. The wrapper tells the library that the emitting code isn't waiting for this
+ * listener, just as after `emit()`. Without it, the library would assume that `emitAsync()` awaits all of its listeners.
  */
 function wrapUnawaitedListener(listener: Method & { readonly _origin?: Method }): Method {
   function wrapper(this: unknown, ...event: unknown[]): void {
     const result = asListeners(event, () => listener.apply(this, event));
-    // If the sender's transaction is rolled back, the listener's locked call rejects. EventEmitter2 drops this promise, so the application
-    // can't catch that error, and it is logged here.
+    // A locked call in the listener rejects if the code that emitted the event has had its transaction rolled back. The application can't
+    // catch that error, because EventEmitter2 ignores the listener's promise. So log the error here.
     if (result instanceof Promise) void result.catch(logIfSenderRolledBack);
   }
   // EventEmitter2's `off(event, listener)` finds a wrapped listener by the property `_origin`.

@@ -135,9 +135,9 @@ function instancesWithLeaders(modules: ModulesContainer): ReadonlySet<object> {
 }
 
 /**
- * Throws if two different `@Leader` methods have the same key, because only one of them would ever run. Several instances of one method may
- * share a key, as several processes do. Two spellings that normalize to the same key also throw, because they look like two locks and are
- * one.
+ * Throws if two different `@Leader` methods have the same key, because only one of them would ever run. It also throws for two spellings of
+ * one key, such as `feed:042` and `feed:42`, which look like two locks but are one. Several instances of the same method may share a key.
+ * They compete for it, as several processes do.
  */
 function checkKeysDiffer(candidates: readonly Candidate[], defaults: LockDefaults | undefined): void {
   const lockOf = ({ key, options }: Candidate): string =>

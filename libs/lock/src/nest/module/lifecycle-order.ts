@@ -44,8 +44,11 @@ export interface LifecycleSteps {
 const applications = new WeakMap<ModulesContainer, LifecycleSteps>();
 
 /**
- * The applications whose `onApplicationBootstrap` hooks have begun. The library has one empty module at each end of Nest's hook order. The
- * module that runs first adds the application here, so the other module knows that it runs last, and calls `afterBootstrap`.
+ * The applications whose `onApplicationBootstrap` hooks have begun. This set lets the library run `afterBootstrap` after the last of those
+ * hooks.
+ *
+ * The library adds two empty modules, whose hooks Nest calls first and last. The first hook adds the application to this set. The second
+ * hook finds it there, and so knows that it is the last.
  */
 const bootstrapping = new WeakSet<ModulesContainer>();
 

@@ -13,8 +13,8 @@ import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue
 export const HOLD_DELAY_MS = 59_993;
 
 /**
- * Where delayed jobs are promoted one after another: how long the next job waits for the promotion of the previous one. Without a limit,
- * one dead connection in a pool would block all later jobs.
+ * How long the library waits for the promotion of one delayed job before it goes on to the next job. This applies to queues with a
+ * connection pool, whose jobs are promoted one by one. Without a limit, one dead connection would block all later jobs.
  */
 const MAX_PROMOTION_MS = 10_000;
 
@@ -45,8 +45,9 @@ export class JobStarter {
   }
 
   /**
-   * Promotes all the jobs at once. This is for a queue with a single connection, which keeps commands in order. The jobs of the next call
-   * therefore wait only until these commands have been sent, and not for the replies.
+   * Promotes all the delayed jobs at once, so that workers can take them. This is for a queue with a single connection, whose commands
+   * arrive in the order in which they were sent. To keep the jobs in order, the next batch of jobs therefore only has to wait until these
+   * commands are sent, and not for their replies.
    */
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));
@@ -67,8 +68,8 @@ export class JobStarter {
   }
 
   /**
-   * Whether the queue has really stored this job. If a job with the same id exists, `add()` stores nothing, but still returns a job. The
-   * other job with that id, whether older or newer, must keep its own delay.
+   * Whether `add()` has really stored this job in the queue. If the queue already has a job with the same id, `add()` stores nothing, but
+   * still returns a job object. Promoting that object would start the other job, which must keep its own delay.
    */
   private async isStored({ id, timestamp, opts }: Job): Promise<boolean> {
     if (!mayBeDuplicate(opts)) return true;

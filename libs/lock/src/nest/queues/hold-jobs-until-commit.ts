@@ -190,8 +190,8 @@ function startHeld(
 }
 
 /**
- * Starts jobs that were held back until the end of a transaction. The locked call awaits this, so that the lock's next holder finds the
- * jobs in the queue, and a script can exit safely.
+ * Promotes queue jobs that the library has delayed until the end of a transaction, so that workers can take them now. The locked call
+ * awaits the result. That way the next call with the same lock finds the jobs in the queue, and a script can exit safely.
  */
 function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
   if (jobs.length === 0) return undefined;

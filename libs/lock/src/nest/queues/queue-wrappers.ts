@@ -7,7 +7,10 @@ export function wrapUnlessSpied(object: object, name: string, wrapper: Wrapper):
   if (!Object.hasOwn(object, name)) wrapMethod(object, name, wrapper);
 }
 
-/** For each queue whose class overrides a method: the library's wrappers, by the method's name. */
+/**
+ * The library's wrappers for queues whose subclass overrides a method such as `add()`, by queue and method name. Such a method is patched
+ * on the prototype that all queues share, and the patch looks up each queue's own wrapper here.
+ */
 const belowOverrides = new WeakMap<object, Map<string, Wrapper>>();
 
 /**

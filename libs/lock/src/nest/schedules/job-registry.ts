@@ -18,8 +18,8 @@ import { TickJob, type JobParts } from './ticks/tick-job-runner.js';
 const POLL_INTERVAL_MS = 1_000;
 
 /**
- * The registry of one application's scheduled `@ExclusiveJob` methods, of which only one server runs each scheduled time (tick). It manages
- * them from startup to shutdown.
+ * Manages an application's scheduled `@ExclusiveJob` methods from startup to shutdown. Such a job runs on only one server at each scheduled
+ * time (each tick).
  */
 export class TickJobRegistry {
   private readonly jobs: TickJob[] = [];
@@ -71,7 +71,8 @@ export class TickJobRegistry {
   start(): readonly string[] {
     try {
       for (const job of this.jobs) checkCatchUp(job);
-      // Resolve all keys before any job starts, because a job's status record in the store lists the other jobs with the same key.
+      // Compute the keys of all jobs before any job starts. A starting job writes a status record to the store, and that record lists the
+      // other jobs with the same key.
       for (const job of this.jobs) if (job.schedule !== undefined) job.tryTarget();
       checkTicksDiffer(this.jobs);
     } catch (error) {

@@ -1,13 +1,18 @@
 /**
- * Connects `@ExclusiveJob` to the scheduler, so that only one server runs each tick, which is one scheduled time of a job. Before the
- * scheduler calls such a method, the process claims the tick, by taking a lock that is named after that time (`tick-claims.ts`). Only the
- * process that gets the claim calls the method, which then takes its ordinary lock.
+ * Connects `@ExclusiveJob` to Nest's scheduler, so that only one server runs a job at each scheduled time. Such a time is called a tick.
  *
- * `nest-schedule-adapter.ts` and `cron-ticks.ts` tell which tick is firing, and `tick-job-runner.ts` claims and runs the tick for one job.
- * `job-metadata-lookup.ts` tells which methods have ticks. `job-checks.ts` fails the startup if another scheduled method would run on every server.
+ * When the scheduler fires, each server tries to claim the tick, by taking a lock that is named after that time (`tick-claims.ts`). Only
+ * the winner calls the job's method, which then locks the job's own key as usual.
  *
- * - The claim is complete before the run, so a run that throws or crashes is not repeated.
- * - The claim comes before the key. Otherwise a server with an old tick could hold the key just when a new tick needs it.
+ * - The tick is marked as taken before the method runs, so a run that throws or crashes is not repeated.
+ * - The tick is claimed before the job's key is locked. Otherwise a server that is late for an old tick could hold the key, and block the
+ *   run of a new tick.
+ *
+ * Related files:
+ * - `nest-schedule-adapter.ts` and `cron-ticks.ts` tell which tick is firing.
+ * - `tick-job-runner.ts` claims the tick and runs the job.
+ * - `job-metadata-lookup.ts` tells which methods are such jobs.
+ * - `job-checks.ts` fails the startup if another scheduled method would run on every server.
  */
 import { resolveLockOptions } from '../../contracts/options/lock-options.js';
 import { processGlobal } from '../../utils/process-global.js';
@@ -63,8 +68,10 @@ export function filterOf(instance: object, propertyKey: string): TickFilter | un
 }
 
 /**
- * Returns a wrapper for a scheduled method that skips its run while its key is held, but isn't limited to one run per scheduled time, as
- * with `oncePerTick: false`. The wrapper lets every call pass, and only logs a warning if a run seems to hang.
+ * Returns a wrapper for a scheduled method that logs a warning if a run seems to hang. The wrapper lets every call through.
+ *
+ * It is for methods that skip their run while their lock is busy, but that every server may run at each scheduled time, as with
+ * `oncePerTick: false`. Undefined if the method doesn't skip.
  */
 function hangWarningFilterOf(instance: object, propertyKey: string): TickFilter | undefined {
   const method = locksOf(instance, propertyKey).find(

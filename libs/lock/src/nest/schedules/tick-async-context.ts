@@ -9,9 +9,10 @@ import { currentFrame, isCall, runAt, type TreeNode } from '../../core/call-tree
 import { outsideLocks } from '../../core/context/outside-locks.js';
 
 /**
- * Calls `tick`, which is one scheduled run of a job. The job's timer may have inherited the async context of a locked call or transaction
- * that has failed since. The library rejects writes in such a context, so the run leaves it. The run stays inside the calls and
- * transactions that are still active, such as a `@Leader` method or a test's transaction.
+ * Calls `tick`, one scheduled run of a job, outside the async context of any locked call or transaction that has failed.
+ *
+ * A job's timer inherits the async context of the code that started it. If that code has failed since, the library would reject the job's
+ * database writes. A context that is still active is kept, such as that of a `@Leader` method or a test's transaction.
  */
 export function runOutsideFailedCalls<T>(tick: () => T): T {
   let frame = currentFrame();

@@ -20,11 +20,11 @@ export function dataSourceNames(modules: ModulesContainer): readonly string[] {
 }
 
 /**
- * The option `transaction` takes a boolean, possibly as text, or the name of a data source. So `'0'` or `'no'` may mean `false`, or name
- * the data source of a shard or country. This returns a function that tells whether such a word names a data source.
+ * Returns a function that tells whether a word is the name of a data source. This resolves an ambiguity of the option `transaction`, which
+ * takes a data source's name or a boolean, possibly as text. `'no'` may mean `false`, or name the data source for Norway.
  *
- * A word that names none is logged once, because a custom implementation of the option `transactions` can have names that the library can't
- * find.
+ * If no data source has the name, that is logged once. The user may have meant a data source that the library can't find, because a custom
+ * `transactions` implementation provides it.
  */
 export function createDataSourceMatcher(modules: ModulesContainer): (word: string) => boolean {
   const cache = new Map<string, { readonly isName: boolean; readonly moduleCount: number }>();

@@ -39,8 +39,9 @@ export class LazyTransactions extends LockTransactions {
   }
 
   /**
-   * Runs a call while the lock table is missing, typically from `onModuleInit`, where a migration may or may not have run yet. If the
-   * transaction can't begin, the table is checked again, so that the call fails with the check's error, which names the fix.
+   * Runs a transaction on a data source in which the last check didn't find the library's lock table. This typically happens in
+   * `onModuleInit`, where a migration may have created the table since. If the transaction can't begin, the check is repeated, so that the
+   * call fails with an error that names the fix.
    */
   private async runBeforeTable<T>(request: TransactionRequest, work: () => Promise<T>): Promise<T> {
     const call = { hasBegun: false };
@@ -56,10 +57,11 @@ export class LazyTransactions extends LockTransactions {
   }
 
   /**
-   * Returns warnings about missing data sources. These are no errors, because the application works until a call needs the data source.
+   * Returns startup warnings about data sources that transactions would need, but that don't exist. The startup doesn't fail, because the
+   * application works until a call needs such a data source.
    *
-   * @param used - the data sources of locked methods
-   * @param others - all names that calls of `LockService` can give
+   * @param used - the names of the data sources that locked methods use. Undefined stands for the default data source.
+   * @param others - the names of all data sources that a call of `LockService` could use
    */
   warnings(used: ReadonlySet<string | undefined>, others: readonly string[]): readonly string[] {
     const whyMissing = (name?: string): string | undefined => this.build()?.whyMissing?.(name);

@@ -70,7 +70,7 @@ export interface LockModuleOptions {
 }
 
 /**
- * {@link LockModuleOptions} whose numbers and switches may also be text.
+ * Like {@link LockModuleOptions}, but numbers and booleans may also be strings, such as `'30s'` or `'false'` from an environment variable.
  *
  * @publicApi
  */
@@ -94,7 +94,7 @@ export interface LockModuleOptionsFactory {
   createLockOptions(): LockModuleSettings | Promise<LockModuleSettings>;
 }
 
-/** A further option of `forRoot` and `forRootAsync`, about the module itself. */
+/** The options of `forRoot` and `forRootAsync` that configure the Nest module itself, and not the locks. */
 export interface LockModuleExtras {
   /**
    * Whether every module of the application can use locks without importing `LockModule`.
@@ -223,8 +223,8 @@ export function moduleOptionWarnings(written: LockModuleSettings, where: string)
   const inSeconds = `${where}({ http }) has retryAfter: ${retryAfter}, which means ${retryAfter} seconds. Write the unit that you mean, such as '5s'.`;
   return [
     ...(retryAfter >= 1_000 ? [inSeconds] : []),
-    // Check `shutdownTimeout` for a missing unit. Only this one option is passed, because the options may be an instance of a class whose
-    // other getters must not run.
+    // Warn if `shutdownTimeout` seems to lack its unit. Only this option is passed on, because `written` may be an instance of a class
+    // whose other getters must not run.
     ...missingUnitWarnings(where, { shutdownTimeout: written.shutdownTimeout }),
     ...missingUnitWarnings(`${where}({ defaults })`, written.defaults),
     ...strayQuoteWarnings(`A strategy of ${where}`, { resources }),

@@ -55,8 +55,8 @@ export interface LockedMethodsReport {
   /** The data sources in which locked methods have transactions. Undefined stands for the default data source. */
   readonly dataSources: ReadonlySet<string | undefined>;
   /**
-   * Those of `dataSources` that need the lock table. Their transactions write the lock's token into that table, so that the database can
-   * reject a call that has lost its lock.
+   * Those of `dataSources` that need the library's lock table. Each transaction there writes its lock's fencing token, a number that grows
+   * with each holder, into that table. The database can then reject a call that has lost its lock to a newer holder.
    */
   readonly fencedDataSources: ReadonlySet<string | undefined>;
 }
@@ -65,11 +65,12 @@ export interface LockedMethodsReport {
 const MIN_ADVISED_TTL_MS = 1_000;
 
 /**
- * Prepares the locked methods of all providers and controllers at startup. First it gives the application's `LockHost` to the objects that
- * Nest has not constructed, and so has not injected. Then it checks the methods.
+ * Prepares the locked methods of all providers and controllers at startup, and checks their options.
  *
- * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the
- * same resource.
+ * Each object with locked methods needs the application's `LockHost`, which runs those methods. Nest injects it only into objects that Nest
+ * constructs, so this function assigns it to the others, such as a `useValue` object.
+ *
+ * @throws {LockConfigurationError} a method needs a strategy or transactions that are not configured, or two strategies lock the same keys.
  */
 export function prepareLockedMethods(application: LockedApplication): LockedMethodsReport {
   const classes = new Set<object>();
@@ -134,8 +135,8 @@ export function prepareLockedMethods(application: LockedApplication): LockedMeth
 }
 
 /**
- * Wraps a provider's factory, so that each object which it creates gets the `LockHost`. Nest injects nothing into the result of a factory.
- * Nest keeps the factory in `metatype`, and calls it from there.
+ * Wraps a provider's factory, so that each object that it creates gets the application's `LockHost`, which runs locked methods. This is
+ * needed because Nest injects nothing into the result of a factory. The wrapper replaces `metatype`, where Nest keeps the factory.
  */
 function wrapFactory(provider: Wrapper, { host, options }: LockedApplication): void {
   const factory = provider.metatype as (...dependencies: unknown[]) => unknown;
@@ -192,8 +193,8 @@ function checkOptions({ strategies, options }: LockedApplication, method: Locked
 }
 
 /**
- * Throws if a method has `limit`, and its strategy doesn't support that. Each call checks again, as its strategy may depend on its
- * arguments.
+ * Throws at startup if a method has the option `limit`, which lets several calls hold its lock at once, and its strategy doesn't support
+ * that. A strategy that depends on a call's arguments is unknown at startup, so the check is repeated for each call.
  */
 function checkLimits({ strategies, options }: LockedApplication, method: LockedMethod): void {
   if (resolveLockOptions(method.options, options.defaults).limit === undefined) return;
@@ -270,8 +271,8 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
       const others = known.get(resource) ?? [];
       const other = others.find(
         (each) =>
-          // Two strategies for the same keys are an error. Compare the strategy objects and not their names, because a test may replace
-          // several named strategies with one test double.
+          // Finds another method that locks the same keys with a different strategy, which is an error. Compare the strategy objects and
+          // not their names, because a test may replace several named strategies with one test double.
           strategies.get(each.strategy) !== strategies.get(strategy) &&
           ((each.method.options.strategy !== undefined && options.strategy !== undefined) ||
             [each.method, method].some((one) => overrulesProvider(strategies, one, resource))),
@@ -288,8 +289,9 @@ function checkResources({ strategies }: LockedApplication, methods: readonly Loc
 }
 
 /**
- * Whether a method's `strategy` option differs from the strategy that its keys would get without the option. Each key is checked, because a
- * custom `LockStrategyProvider` may give different strategies to keys with the same first segment, for example by tenant.
+ * Whether a method's option `strategy` selects another strategy than its keys would get without that option. Each key is checked
+ * separately, because a custom `LockStrategyProvider` may choose different strategies for similar keys, such as `stock:eu:<id>` and
+ * `stock:us:<id>`.
  */
 function overrulesProvider(
   strategies: LockStrategyProvider,
@@ -305,8 +307,8 @@ function overrulesProvider(
 }
 
 /**
- * `event-consumer-patches.ts` replaces some event handlers with a wrapper. This maps each wrapper to the method that the class itself has
- * declared, or to undefined if the class inherits the method.
+ * Finds the original event handler behind a wrapper that `event-consumer-patches.ts` has installed, so that the startup can check whether
+ * the handler overrides a locked method. The value is undefined if the class only inherits the handler.
  */
 export const guardedMethods = new WeakMap<object, object | undefined>();
 

@@ -6,10 +6,11 @@ import type { LockStrategyProvider } from '../../core/execution/lock-strategy.pr
 import type { LockedPlace } from '../../core/decorators/locked-method-registry.js';
 
 /**
- * Checks that all methods and routes with the same key agree on `normalize`. Otherwise they could lock different spellings of the key.
+ * Checks that all methods and routes with the same key have the same value for the option `normalize`. Otherwise one could lock `stock:042`
+ * and another `stock:42`, and both would run at once.
  *
- * A method that locks the key both with and without `normalize` excludes all others, and is allowed. That is how an application changes the
- * option without stopping its servers.
+ * A single method may lock the key twice, with and without `normalize`, because it then blocks both spellings. That is how an application
+ * changes the option without stopping its servers.
  *
  * @throws {LockConfigurationError} two methods or routes have the same key template or key function, and different values of `normalize`.
  */

@@ -82,8 +82,10 @@ export function locksInOrder(owner: unknown, name: string | symbol): readonly Lo
 }
 
 /**
- * Whether the source text of a method, or of a whole class, calls `super` for the given method, and so takes the parent's lock. A decorator
- * may replace a method and so hide its source text, but the text of the class still shows the call.
+ * Whether an overriding method calls the parent's method with `super`, and so takes the parent's lock. This searches the source text.
+ *
+ * @param code - the method, or its whole class. A decorator may replace the method and so hide its source text, but the class's text still
+ *   shows the call.
  */
 export function callsParent(code: object, propertyKey: string | symbol): boolean {
   const calls = Function.prototype.toString.call(code).matchAll(/\bsuper\s*(?:\.\s*([\w$]+)|\[)/g);

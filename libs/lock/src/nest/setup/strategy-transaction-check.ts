@@ -7,11 +7,12 @@ import { strategyFactories, type LockModuleOptions } from './lock-module-options
 type TransactionParams = Pick<LockOptions, 'strategy' | 'transaction'>;
 
 /**
- * Tells whether a call's strategy itself provides the transaction that the call asks for.
+ * Tells whether a call's lock strategy already provides the transaction that the call asks for.
  *
- * A lock of `typeormLock()` is a transaction. So even if `LockModule` has no `transactions`, such a call may have the option `transaction`,
- * and runs just as it would without the option. The class reads the metadata of the strategy factories, so it also works when a test has
- * replaced the strategies with `replaceLocks`.
+ * `typeormLock()` locks inside a database transaction. So a call with that strategy may have `transaction: true` even if `LockModule` has
+ * no option `transactions`. The call then runs exactly as it would without `transaction: true`.
+ *
+ * This class reads the configured strategy factories, so it also works after a test has replaced the strategies with `replaceLocks`.
  */
 export class StrategyTransactions {
   private readonly factories: ReturnType<typeof strategyFactories>;
@@ -24,8 +25,9 @@ export class StrategyTransactions {
   }
 
   /**
-   * Whether a call's option `transaction` is already fulfilled by its locks. That is the case if each key is locked by a strategy whose
-   * lock is itself a transaction on the requested data source, such as `typeormLock()`, and `LockModule` has no option `transactions`.
+   * Whether a call's locks already provide the transaction that its option `transaction` asks for. Two things must be true:
+   * - Each key's strategy locks inside a database transaction on the requested data source, as `typeormLock()` does.
+   * - `LockModule` has no option `transactions`, which would otherwise provide the transaction.
    */
   covers(keys: readonly string[], params: TransactionParams): boolean {
     if (params.transaction === false || this.options.transactions !== undefined) return false;
@@ -35,17 +37,20 @@ export class StrategyTransactions {
   }
 
   /**
-   * Whether a method may get the transaction that it asks for from its locks alone. That works with `typeormLock()`, which locks inside a
-   * database transaction. This is for the startup, when the keys are unknown. If the strategy depends on a call's arguments, one fitting
-   * strategy is enough.
+   * Whether a method's strategies could provide the transaction that the method asks for. `typeormLock()` can, because it locks inside a
+   * database transaction.
+   *
+   * This check runs at startup, when the arguments of calls are unknown. If the arguments decide between several strategies, it is enough
+   * that one of them provides the transaction.
    */
   mayCover(resources: readonly string[], params: TransactionParams): boolean {
     return this.matchesOf(resources, params).every((matches) => matches.includes(true));
   }
 
   /**
-   * Whether a method would run in a transaction although it has `transaction: false`. That happens if its strategy locks inside a database
-   * transaction, as `typeormLock()` does. The result is true only if that is certain, and the option switches off no other transaction.
+   * Whether `transaction: false` would have no effect on a method, because its strategy locks inside a database transaction anyway, as
+   * `typeormLock()` does. Returns false if a call's arguments could select another strategy, or if the option switches off a transaction on
+   * a different data source.
    */
   ignoresFalse(resources: readonly string[], strategy: TransactionParams['strategy']): boolean {
     const params = { strategy, transaction: this.options.defaults?.transaction || true };
@@ -53,9 +58,10 @@ export class StrategyTransactions {
   }
 
   /**
-   * Tells which strategies lock inside the database transaction that a method asks for, as `typeormLock()` can. The result has one list per
-   * resource, which is the first segment of a key, such as `stock` in `stock:<id>`. Each list has one boolean per strategy that may lock
-   * that resource.
+   * Tells, for each key of a method, which strategies would lock it inside the database transaction that the method asks for, as
+   * `typeormLock()` can. Returns one list per item of `resources`, with one boolean for each strategy that might lock such a key.
+   *
+   * @param resources - the part of each key before its first colon, such as `stock` for `stock:<id>`
    */
   private matchesOf(
     resources: readonly string[],
@@ -76,9 +82,9 @@ export class StrategyTransactions {
     { strategy, transaction }: TransactionParams,
   ): boolean {
     const { factories } = this;
-    // Finds the strategy that locks this key in production. A strategy can list the first segments of its keys in its option `resources`. A
-    // test double lacks that option, so in a test every key gets the default strategy. That is why the real strategies' factories are
-    // searched here.
+    // Finds the strategy that would lock this key in production. A strategy can reserve keys with its option `resources`: `['stock']`
+    // reserves `stock:<id>`. A test double lacks that option, so in a test every key seems to have the default strategy. So search the
+    // factories of the real strategies instead.
     const claimants = name === DEFAULT_STRATEGY && strategy === undefined ? Object.values(factories) : [];
     const metadata =
       claimants.map(metadataOf).find(({ resources }) => resources?.includes(resource)) ??

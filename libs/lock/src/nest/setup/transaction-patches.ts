@@ -96,8 +96,9 @@ export function watchTransactions(
 }
 
 /**
- * Marks data sources that share an injection token. Two calls of `TypeOrmModule.forRoot()` without a name create two global modules.
- * Repositories then get the first data source and the library gets the last, so their queries would miss the lock's transaction.
+ * Marks TypeORM data sources that share an injection token, so that a later check can fail the startup. This happens if
+ * `TypeOrmModule.forRoot()` is called twice without a name. Repositories then use the first data source and the library uses the last, so
+ * the repositories' queries would run outside the lock's transaction.
  */
 function markDuplicateDataSources(modules: ModulesContainer): void {
   const sources = new Map<unknown, Source>();
@@ -123,8 +124,8 @@ export function endLatePatches(application: object): void {
 }
 
 /**
- * Patches TypeORM if a provider's factory has created a data source after startup. In a bundled application, that data source may be the
- * library's only way to reach TypeORM's classes.
+ * Patches TypeORM's classes if a provider's factory has created a data source after startup. In a bundled application, the library may be
+ * unable to import those classes, and can reach them only through such a data source.
  */
 export function watchFactoryResult(made: unknown, { typeorm = true }: LockIntegrations = {}): void {
   if (!isDataSource(made)) return;

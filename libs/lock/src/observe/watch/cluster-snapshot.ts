@@ -56,7 +56,7 @@ export interface ClusterSnapshot {
   readonly recentFailures: number;
   /** How many milliseconds of call history the longest-running process has. */
   readonly age: number;
-  /** True if other processes share the locks, but the strategy can't query those processes. */
+  /** True if other processes share the locks, but this process can't ask them about their calls, as with `sqlLock()` or `typeormLock()`. */
   readonly isAlone: boolean;
   readonly coverage?: Coverage;
   /** The processes that have responded, by their names in the store. A process has one such name for each strategy. */
@@ -85,8 +85,8 @@ export interface ClusterSnapshot {
 
 export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
   /**
-   * A single key whose details are wanted, whether or not it is in trouble. Other keys of its key template are reported with it, for
-   * comparison.
+   * Requests the details of this one key, even if it is not in trouble. Similar keys are reported with it for comparison, such as `stock:8`
+   * for `stock:7`.
    */
   readonly key?: string;
   /** How many of the locks that have been held for over 30 seconds the snapshot lists in `longHolds`. */
@@ -102,13 +102,13 @@ export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
 /** The maximum number of keys that a snapshot looks up in the store in one batch. */
 const MAX_INSPECTED = 100;
 /**
- * The maximum number of doubtful keys whose details one snapshot loads, on top of the keys with the most serious trouble. A key is doubtful
- * if the processes' reports don't show whether its lock is stuck or free, so that the store has to be asked.
+ * The maximum number of extra keys whose details one update of the dashboard loads, to find out whether their locks are stuck. For these
+ * keys the processes' reports give no answer, so the store has to be asked. They come on top of the keys with the most serious trouble.
  */
 const MAX_UNCLEAR = 40;
 /**
- * The maximum number of short reports, one per key and process, that one query may request from all processes together. The reports arrive
- * through Redis, which closes a connection that has 32 MB of unread messages.
+ * Limits how much data one query of the dashboard requests from all processes together. Each process sends one short report per key, and
+ * this is the maximum total. The reports arrive through Redis, which closes a connection that has 32 MB of unread messages.
  */
 const MAX_BRIEF_REPORTS = 5_000;
 /** How long the store may take to look up single keys. After that time, the snapshot is built without the missing results. */
@@ -179,8 +179,8 @@ export async function takeSnapshot(
   // Ask for the locks that have been held for over 30 seconds. Request twice as many as will be shown, because some of them will be listed
   // among the locks in trouble instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
-  // How many keys each process may list in its response. This is more than the dashboard shows, so that totals are right. A process sends
-  // only a count for the keys that it doesn't list, and counts from several processes may include the same key twice.
+  // The maximum number of keys that each process may list in its response. It is far more than the dashboard shows, to keep the totals
+  // right. Beyond the maximum a process sends only a count, and adding up those counts could count a key twice.
   const most = key !== undefined ? 0 : peers === undefined ? Infinity : MAX_LISTED;
   const [summaries, listed] = await Promise.all([
     ask({ about: 'summary', ...request, ...holds, knowsHolders: !onlyInspects, limit: most }, SAMPLE_SUMMARY),
@@ -201,7 +201,7 @@ export async function takeSnapshot(
   const longHeld = new Set([...oldestHolds.keys(), ...all.flatMap(longKeysOf)]);
   const candidates = candidatesOf(all, listed.values(), longHeld);
   const weightOf = (each: string): number => candidates.get(each) ?? WANTED_WEIGHT;
-  /** The keys that may be stuck, and about which the store has not reported. */
+  /** The keys for which it is still unknown whether their lock is stuck. Only the store could tell, and it has not reported on them yet. */
   const unclear = new Set<string>();
   let isAnswerMissing = false;
   const loadViews = async (keys: readonly string[], isBrief = false): Promise<void> => {
@@ -233,8 +233,8 @@ export async function takeSnapshot(
       if (onlyInspects && storeState === undefined && mayBeStuck && needsStore(view, isAlone))
         unclear.add(each);
       else unclear.delete(each);
-      // If no process holds the requested key, only the store can confirm that it is free. Without the store's response, mark the snapshot
-      // as failed, so that the key isn't shown as free.
+      // No process reports a holder for the requested key, and the store has not responded. So it is unknown whether the lock is free.
+      // Record a failure, so that the dashboard doesn't show the lock as free.
       if (
         each === key &&
         view.holders.length === 0 &&
@@ -254,8 +254,8 @@ export async function takeSnapshot(
   await loadViews(key === undefined ? [...new Set([...searched, ...worst])] : [key]);
   const related = relatedTo([...views.values()]).filter((each) => views.get(each)?.isBrief !== false);
   const tried = key === undefined ? worst.slice(0, MAX_INSPECTED) : [key];
-  // Finds the keys that calls have waited for, but for which no process reports a holder. Such a lock is usually free by now. But its
-  // holder could also hang in a process that sends no reports, so these keys are looked up in the store below.
+  // Finds the keys that calls have waited for, although no process reports a holder. Usually such a lock is free by now. But a holder could
+  // also hang in a process that sends no reports, so the next statement looks these keys up in the store.
   const unexplained = (onlyInspects && key === undefined ? ranked : []).filter(
     (each) =>
       (unclear.has(each) || !views.has(each)) &&
@@ -269,14 +269,14 @@ export async function takeSnapshot(
   await loadViews([...new Set([...untried, ...related])].slice(0, MAX_INSPECTED));
 
   const longHolds = [...oldestHolds].filter(([each]) => !views.has(each)).slice(0, oldest);
-  // The keys that fit the filter, but whose details were not loaded. The dashboard shows their number as "more" locks. When listing
-  // trouble, don't count keys that were busy only for a moment and are known to be fine.
+  // The keys that match the request, but whose details were not loaded. The dashboard shows only their number. If the request asks for
+  // locks in trouble, keys that were briefly busy and are known to be fine are not included.
   const leftOut = [...candidates].filter(
     ([each, weight]) =>
       !views.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
-  // Helps to decide whether a stuck lock may have been missed. Each process lists only its most urgent keys, and drops the rest. If even
-  // the last key of such a truncated list is urgent enough to be stuck, a dropped key may be stuck too.
+  // The last key of each process's list, if that list was cut short. The lists are sorted by urgency. So if even the last key is urgent
+  // enough to be stuck, a key that was cut off may be stuck too, and the snapshot must warn of that.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
     onlyInspects || longHeld.size > 0 || [...views.values()].some((view) => longHoldOf(view) > 0);
@@ -407,8 +407,8 @@ function withDisplayNames(
 }
 
 /**
- * A waiting call may already hold other locks, and so block further calls. For each of those other locks, this fills in how many calls wait
- * for it.
+ * Adds to each waiting call how many other calls it blocks. For example, a call waits for lock A while it holds lock B. This then fills in
+ * the number of calls that wait for B.
  */
 function withWaiterCounts(views: ReadonlyMap<string, LockView>): ReadonlyMap<string, LockView> {
   const counted = (call: ListedWaiter): ListedWaiter => ({
@@ -427,12 +427,12 @@ async function awaitOrTimeOut<Result>(answer: Promise<Result>, timeout: number):
 }
 
 /**
- * Asks the store for its list of held locks. This is needed only if the strategy's processes can't query each other about their locks.
+ * Asks the store for its list of held locks. This is needed only if processes can't query each other, as with `sqlLock()`.
  *
- * A lock is left out if its call has ended, and only the option `holdAtLeast` still keeps it closed. Each scheduled run of a job leaves
- * such a lock behind.
+ * The result leaves out locks whose call has ended, and that only the option `holdAtLeast` still keeps taken. Every scheduled run of a job
+ * leaves such a lock behind.
  *
- * @param search - part of a key, or of a holder's name. Undefined if no list is needed.
+ * @param search - part of a key, or of a holder's name. With undefined, the store isn't asked, and the result is empty.
  */
 async function listOf(
   strategy: LockStrategy,
@@ -492,11 +492,11 @@ function missingLocksTextOf(
 }
 
 /**
- * Returns a warning if a lock may be stuck unnoticed: it has been held for over 30 seconds, and the holder's process has not reported
- * whether calls wait for it.
+ * Returns a warning if a lock may be stuck without anyone noticing. That is so if the lock has been held for over 30 seconds, and the
+ * holder's process has not reported whether calls wait for it.
  *
- * Waiters in the holder's own process are not visible in the store, unless that process writes status reports there. A process with an
- * earlier release of the library writes none.
+ * The store doesn't see calls that wait inside the holder's own process. It learns of them only from that process's status reports, and
+ * earlier releases of the library write no such reports.
  */
 function silentHolderTextOf(
   views: ReadonlyMap<string, LockView>,

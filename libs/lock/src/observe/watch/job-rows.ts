@@ -32,7 +32,8 @@ export function jobRowOf({
 }
 
 /**
- * The row of the job that takes this lock, if there is one. If the job's key template has placeholders, only the runs with this key count.
+ * Builds the dashboard's row for the job that takes this lock. Undefined if no job does. If the job has several keys, as with
+ * `report:<region>`, the row has only the runs with this lock's key.
  */
 export function jobRowOfLock(
   { key, strategy, past, holds, activity }: LockView,
@@ -55,8 +56,10 @@ export function latestRunOf(runs: readonly Hold[]): Hold | undefined {
 }
 
 /**
- * Reports a job as failed or interrupted, if its last finished run ended that way. No trouble is reported if another server, which can't be
- * queried, has run the job since, because that run may have succeeded.
+ * Reports a job as failed or interrupted if its last finished run ended that way. Nothing is reported if another server has run the job
+ * since, because that run may have succeeded.
+ *
+ * @param elsewhere - how many milliseconds ago other servers ran the job. The outcomes of those runs are unknown.
  */
 function troubleOf(
   runs: readonly Hold[],

@@ -15,10 +15,10 @@ export const LOST_WEIGHT = 1e9;
  */
 export const WANTED_WEIGHT = 1;
 /**
- * The lowest urgency score (weight) that a stuck lock can have: the score of a lock that has been held for 30 seconds.
+ * The lowest urgency score (weight) that a stuck lock can have. It is the score of a lock that has been held for 30 seconds. Keys with
+ * higher scores are checked for trouble first.
  *
- * In a leader election (`LockService.lead`), the other servers wait for days on purpose. Their waiting raises a key's score only to this
- * value.
+ * A call that waits to become the leader (`LockService.lead`) also gives its key just this score, because it waits for days on purpose.
  */
 export const MAY_BE_STUCK_WEIGHT = weightOfHold(MIN_STUCK_MS);
 
@@ -27,8 +27,8 @@ export function weightOfHold(held: number): number {
 }
 
 /**
- * Merges the keys that the processes and the store report, and returns each with its urgency score (weight), the most urgent first. The top
- * places go to keys that have been held for over 30 seconds and also have a waiter.
+ * Returns the keys that the processes and the store have reported, in the order in which they should be checked for trouble. Each key maps
+ * to its urgency score (weight). Keys come first if they have been held for over 30 seconds while a call waits for them.
  */
 export function candidatesOf(
   summaries: readonly Summary[],

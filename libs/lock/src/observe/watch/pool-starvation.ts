@@ -23,8 +23,8 @@ export function starvationOf(calls: LockTracker, history: CallHistory, now: numb
   const connections = strategy?.connections ?? Infinity;
   if (causes.size <= connections / 2) return undefined;
   const victims = new Set<string>();
-  // Count the calls that got no connection. All failures since the last granted lock count, however old they are, because the next call
-  // would fail too.
+  // Counts the calls that got no database connection. This includes every call that has failed since a lock was last granted, however long
+  // ago that was, because the next call would fail too.
   let starved = Math.max(history.failures, history.unavailable.recentRefusals(now));
   for (const { keyRequest, history: own } of calls.waiting.before(now - MIN_CROWDED_MS)) {
     const { key } = keyRequest.event;
@@ -59,8 +59,8 @@ function slowCallsOf(
     const { key } = keyRequest.event;
     const pooled: PooledStrategy = keyRequest.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
-    // Decides whether this waiter's database connection has been occupied for long. When a waiter times out, the next waiter for the key
-    // takes over its connection. So even a new waiter counts as slow if another call for the key has recently given up.
+    // Decides whether this waiting call has occupied a database connection for a long time. A call that has only just begun to wait is
+    // treated as slow too, if another call for the key has recently timed out. The new call has then taken over that call's connection.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
     if (!isSlow || causes.has(key) || counted.has(keyRequest.call) || !pooled.waitsWithConnection(key))

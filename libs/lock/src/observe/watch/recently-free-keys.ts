@@ -6,7 +6,10 @@ const GROUP_SIZE = 100;
 /** How long one update of the dashboard may go on looking up keys in the store. The next update continues with the remaining keys. */
 const MAX_DURATION_MS = 2_000;
 
-/** Resolves to what the store reports about the keys. If time runs out, the result covers only the first keys. */
+/**
+ * A function that looks up keys in the store, and resolves to the state of each key's lock. If it runs out of time, the result is shorter
+ * than `keys`.
+ */
 type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefined)[]>;
 
 /**
@@ -18,16 +21,16 @@ type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefi
  */
 export class RecentlyFreeKeys {
   /**
-   * For each key, the time until which its lock can't have been held long enough to count as stuck. The key needs no new lookup in the
-   * store before then.
+   * For each key, the time until which it needs no new lookup in the store. Before that time, no call can have held the key long enough to
+   * be stuck.
    */
   private readonly until = new Map<string, number>();
 
   /**
-   * Returns the keys whose locks are known not to be stuck. Keys that are not cached are looked up in the store.
+   * Returns those of `keys` whose locks are certainly not stuck. A key without a cached result is looked up in the store.
    *
-   * @param tolerated - how many possibly stuck keys may be found before the lookups stop. With more, the dashboard can't report "Nothing is
-   *   stuck" anyway.
+   * @param tolerated - the lookups stop after finding more than this many locks that may be stuck. Further lookups would be pointless,
+   *   because the dashboard can't say "Nothing is stuck" anyway.
    */
   async findAmong(
     keys: readonly string[],
@@ -53,8 +56,8 @@ export class RecentlyFreeKeys {
 }
 
 /**
- * How many milliseconds remain until this lock could count as stuck, and so for how long the store's response can be cached. It is 0 for a
- * lock with waiters, because a long queue can be trouble at once.
+ * How many milliseconds must pass at least before this lock could be stuck. The store's response about the lock can be cached for that
+ * long. Returns 0 if calls wait for the lock, because a long queue can be a problem right away.
  */
 function timeUntilStuck(storeState: LockState | undefined): number {
   if (storeState === undefined || storeState.waiters.length > 0) return 0;

@@ -41,7 +41,8 @@ export function allJobs(
   jobs: readonly ListedJob[],
 ): readonly JobRow[] {
   const rows = snapshots.flatMap((snapshot) => rowsOf(snapshot, jobs));
-  // Strategies with the same store return the same records. Keep one row per record, and prefer the strategy that has the job's history.
+  // Two strategies that share a store both return the same job records, so a job could get two rows. Keep one row per job, and prefer the
+  // row that has data about the job's recent runs.
   const byRecord = new Map<unknown, JobRow>();
   for (const { row, id } of rows) {
     if (!byRecord.has(id) || row.activity.taken.length > 0) byRecord.set(id, row);
@@ -56,8 +57,8 @@ export function jobsOfLock(
   jobs: readonly ListedJob[],
 ): readonly JobRow[] {
   const remembered = jobRowOfLock(view, snapshot.templates.get(view.template ?? view.key));
-  // A job's status record in the store has the job's keys as they were typed, joined by spaces. A single key may contain spaces too, so try
-  // the whole text and its parts.
+  // Whether a job with this `key` takes the lock. If a job has several keys, `key` has all of them, joined by spaces. But a single key may
+  // contain spaces too, so compare both the whole text and its parts.
   const takesLock = (key: string): boolean =>
     [key, ...(remembered === undefined ? [] : key.split(' '))].flatMap(storedForms).includes(view.key);
   const own = jobs.filter(({ strategy, key }) => strategy === snapshot.strategy && takesLock(key));
@@ -86,8 +87,8 @@ function idOf({ strategy: _, ...job }: ListedJob): string {
 }
 
 /**
- * Finds the statistics of a job's key template. A template with placeholders, such as `report:<region>`, doesn't equal the job's key, so it
- * is found by the job's method.
+ * Finds the statistics for a job. Statistics are kept per key template, such as `report:<region>`, while the job has a concrete key, such
+ * as `report:eu`. So if no template equals the job's key, this looks for the template that the job's method has used.
  */
 function templateOf(
   { key, label }: ListedJob,
@@ -125,8 +126,8 @@ function mergeWithRecord(
   const [last, lastSuccess, failedRun] = [lastRun, job.lastSuccess, job.failedRun].map(
     (run) => run && holdOf(run, label, serverOf(run.server, snapshot, all)),
   );
-  // Whether the job ran too often to draw each run as a bar. `runs` is then left empty, which makes the dashboard draw a column chart.
-  // Adding the last run from the job's status record would replace that chart with a single bar.
+  // Whether the job ran too often to draw each run as a bar. The dashboard draws a column chart instead, but only while `runs` is empty. So
+  // in that case no runs are added to `runs` below.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
   // The finished runs that a process remembers, but that were never written to the job's status record in the store. They have no
   // `outcome`. One of them may be newer than the record's last run, and is then shown as the last run.
@@ -161,9 +162,10 @@ export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefine
 }
 
 /**
- * Converts a run from a job's status record to a bar on the dashboard's timeline, whose ends are given in milliseconds ago. If the run's
- * server has died, the bar has no length. `to: 0` means "still running", so a finished run gets at least 1, even if its server's clock is
- * ahead.
+ * Converts a run from a job's status record in the store to a bar for the dashboard's timeline.
+ *
+ * The bar's ends, `from` and `to`, are in milliseconds ago, and `to: 0` means "still running". So a finished run gets a `to` of at least 1,
+ * even if its server's clock is ahead. If the server died during the run, the end is unknown, and the bar has no length.
  */
 function holdOf(
   { startedAt, endedAt, outcome, error, server: { host } }: JobRun,

@@ -1,8 +1,9 @@
 /**
- * Writes and reads notices, which are a process's reports about its slow locks. With some strategies, processes can't query each other.
- * Each process then writes notices to the store, where the dashboard and the CLI read them. A notice's text is a `KeysAnswer` about one
- * key, as JSON, with only what is needed to detect trouble. A key gets a notice only after it has been held, awaited or busy for seconds,
- * so a normal call costs nothing.
+ * Shares a process's lock problems with other processes through the store. This is needed if processes can't query each other, as with
+ * `sqlLock()`. Each process then writes short reports, called notices, to the store. The dashboard and the CLI read them there.
+ *
+ * A notice describes one key, as a `KeysAnswer` in JSON, and has only the fields that are needed to detect trouble. It is written only
+ * after the key has been held, awaited or busy for seconds, so a normal call costs nothing.
  */
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
@@ -31,8 +32,8 @@ import {
  */
 const MIN_TROUBLE_MS = 4_000;
 /**
- * After a call has found a key busy or has lost its lock, its process keeps writing status reports about that key to the store for this
- * long. The time is short, because the writes keep a connection open, which keeps a finished script from exiting.
+ * For how long a process keeps reporting a key to the store after a call has given up waiting for that key, or has lost its lock. The time
+ * is short, because the reports keep a connection open, and so delay the exit of a finished script.
  */
 const MAX_ENDED_MS = 15_000;
 /**
@@ -63,8 +64,8 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ keyRequest }: TrackedLock): string => keyRequest.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
-  // Limits the number of reported keys, and puts `keys` first. The keys of leader elections (`LockService.lead`) are only in `all`, and so
-  // come last. They are held and awaited forever, and must not crowd out a stuck lock.
+  // Picks at most `MAX_NOTICES` keys to report: first `keys`, and then the other keys of the calls in `all`. This puts the keys of leader
+  // elections (`LockService.lead`) last. They are held and awaited forever, and must not crowd out a stuck lock.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
     [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);
@@ -73,8 +74,8 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
   );
   const waiters = lasting(calls.waiting);
   const wanted = [...new Set([...keysOf(waiters), ...refused.map(([key]) => key)])];
-  // The number of reported keys is limited, so prefer the first key of each call. Otherwise one call with hundreds of keys, such as a large
-  // cart, would hide all other holders.
+  // For each call with several keys, picks the key that the call locked first. These keys are reported before all others, because the
+  // number of reported keys is limited. Otherwise one call with hundreds of keys, such as a large cart, would hide all other holders.
   const firsts = holders.filter(({ lease }) => lease?.transaction?.isForeign !== true);
   const lost = history.losses.all().filter(({ from, to }) => from < since && now - to < MAX_ENDED_MS);
   const keys = new Set([
@@ -109,11 +110,11 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
 }
 
 /**
- * Parses the reports (notices) that other processes have written to the store, and merges them into one `KeysAnswer` per process. Reports
- * in an unknown format are skipped.
+ * Parses the reports about slow locks (notices) that other processes have written to the store. Returns one `KeysAnswer` per process.
+ * Reports in an unknown format are skipped.
  *
- * @param others - the reader's other strategies. They may use the same table. Their reports are skipped here, because each strategy's locks
- *   are listed separately.
+ * @param others - the names of this application's other strategies, which may write their reports to the same table. Those reports are
+ *   skipped, because each strategy's locks are listed separately.
  */
 export function parseNotices(
   posted: readonly PostedNotice[],
@@ -154,16 +155,16 @@ export function responseFromNotices(
     age: 0,
     failures: 0,
     keys: weights.slice(0, question.limit),
-    // The process's reports give only the number of the keys that didn't fit into them. Without their names, those keys can't be matched
-    // against a search, so they are counted only if there is no search.
+    // A process reports only a limited number of keys to the store, and gives just a count for the rest. Those keys can't be matched
+    // against a search text without their names, so the count is used only if there is no search.
     moreKeys: (question.search ?? '') === '' ? (process.unreportedHolds ?? 0) : 0,
     templates: [],
   };
 }
 
 /**
- * Builds the state of one lock from the reports that processes have written to the store, as the CLI does for a lock in a SQL database. If
- * several reports name a holder, the one with the highest fencing token is the latest.
+ * Builds the state of one lock from the reports that processes have written to the store. The CLI uses this for locks in a SQL database. If
+ * several reports name a holder, the newest holder wins: the one with the highest fencing token, a number that grows with each holder.
  */
 export function lockStateFromNotices(posters: readonly KeysAnswer[], key: string): LockState {
   const reports = posters.flatMap(({ keys, pid, host }) => {

@@ -165,7 +165,10 @@ function scheduleOf(job: CronJob): Schedule {
   };
 }
 
-/** Finds the last scheduled instant up to `time`. `cron` can only tell the next instant, so the search starts further and further back. */
+/**
+ * Finds the job's last scheduled time that is not after `time`. The package `cron` can only compute the next time after a given one. So
+ * this asks from ever earlier starting points, until the result is not after `time`.
+ */
 function lastFiring(schedule: Schedule, time: number): Tick {
   let at = Infinity;
   for (let back = SECOND; at > time; back *= 2) at = schedule.firingAfter(time - back);
@@ -175,11 +178,11 @@ function lastFiring(schedule: Schedule, time: number): Tick {
 }
 
 /**
- * Whether the job should really run at an instant at which `cron` fires. The answer is no only around a daylight saving change: for a time
- * that doesn't match the expression, and for the second occurrence of a repeated time, unless the job runs at least hourly.
- *
- * `@nestjs/schedule` 6 and newer use a `cron` that can fire at times which don't match the expression. With version 5 and older, an hourly
- * job may not fire in the repeated hour, although the library expects a run in that hour.
+ * Whether the job should really run at an instant at which the package `cron` fires. The result is false in two cases, both around a
+ * daylight saving change:
+ * - The time doesn't match the cron expression. Such firings happen with `@nestjs/schedule` 6 and newer.
+ * - The clocks were set back, and this local time occurs for the second time. A job that runs at least hourly is exempt, and should run
+ *   again. With `@nestjs/schedule` 5 and older, however, it may not fire in that hour.
  */
 function isTick(schedule: Schedule, at: number): boolean {
   const offset = schedule.offsetAt(at);

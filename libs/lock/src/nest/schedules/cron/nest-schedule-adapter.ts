@@ -43,7 +43,8 @@ export interface Schedule {
   /** The job's kind and name in the scheduler's registry: `@Cron settle`. */
   readonly name: string;
   /**
-   * Set while a cron job waits out its `initialDelay`: a time by which the scheduler will have started the job. `isOn` is true meanwhile.
+   * The time by which the scheduler will have started a cron job that has an `initialDelay`. Set only during that delay. `isOn` is already
+   * true then.
    */
   readonly startsAt?: number;
   stop(): void;
@@ -266,14 +267,14 @@ function cronTickSource(scheduled: Method): TickSource {
       .flatMap(({ job, firing }) => (firing && !seen.has(firing) ? [{ job, firing }] : []))
       .sort((one, other) => other.firing.getTime() - one.firing.getTime());
     if (fired === undefined) return 'manual';
-    // Remembers this firing of the timer in `seen`, so that a further call without a new firing counts as a manual `fireOnTick()`. This is
-    // put off by a microtask, because a job that has missed a scheduled time fires twice at once, with the same date. Both of those calls
-    // are scheduled ones.
+    // Marks this firing of the timer as handled. If the method is called again before the next firing, that call must be a manual
+    // `fireOnTick()`. The mark is set in a microtask, because a job that has missed a scheduled time fires twice in a row with the same
+    // date, and both calls are scheduled ones.
     queueMicrotask(() => seen.add(fired.firing));
     return tickOf(fired.job, fired.firing.getTime()) ?? 'no tick';
   };
-  // Called when the job's method has ended. With `waitForCompletion`, the job's timer may have fired meanwhile without calling the method.
-  // Mark that firing as handled. Otherwise the next manual `fireOnTick()` would be mistaken for the call of that firing.
+  // Runs when the job's method has ended. With `waitForCompletion`, the timer keeps firing while the method runs, but doesn't call the
+  // method. Mark the timer's last firing as handled, or a later manual `fireOnTick()` would be mistaken for that scheduled firing.
   const callEnded = (): void => {
     if (!options.waitForCompletion) return;
     for (const firing of jobs.map((job) => job.lastDate())) if (firing) seen.add(firing);

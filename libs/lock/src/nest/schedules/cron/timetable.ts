@@ -32,8 +32,8 @@ export class IntervalTimetable implements Timetable {
   }
 
   /**
-   * Records that this process fires at `time`, and returns the time slot, one period long, that contains `time`. Only one process runs the
-   * job in each slot.
+   * Records that this process's `@Interval` timer fires at `time`, and returns the time slot that contains `time`. Time is divided into
+   * slots as long as the interval, and only one process runs the job in each slot.
    */
   fire(time: number): Due {
     this.firedAt = time;
@@ -46,9 +46,10 @@ export class IntervalTimetable implements Timetable {
   }
 
   /**
-   * The run to make up for, after runs of an `@Interval` job were missed. The run belongs to the current period, not to an earlier one.
-   * Each period has a lock that marks its run as done. An earlier period's lock may have expired, so the job could run twice for that
-   * period.
+   * Returns the single run that makes up for the missed runs of an `@Interval` job.
+   *
+   * That run is assigned to the current period, and not to a missed one. A lock per period keeps other servers from repeating a run, and
+   * the lock of an earlier period may have expired already.
    */
   latest(first: Due, time: number): Due {
     return { ...this.dueAt(time), at: this.lastStep(first.at, time) };

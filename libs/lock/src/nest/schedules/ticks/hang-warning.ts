@@ -20,8 +20,8 @@ export interface JobRun {
 }
 
 /**
- * The time from which the job counts as overdue if this run is still going. Undefined if the job has no next scheduled time. Also undefined
- * with `holdAtMost`, because that option ends the lock of a run that hangs.
+ * The time at which this run of a job is suspected of hanging: a minute after the job's next scheduled time. Undefined if there is no next
+ * time. Also undefined if the job has the option `holdAtMost`, which sets its own limit for a run.
  */
 export function overdueTimeOf({ tick, schedule, holdAtMost }: JobRun): number | undefined {
   const next = holdAtMost === undefined ? nextTickOf(schedule, tick) : null;

@@ -34,8 +34,8 @@ export interface ReviewedJob {
   /** Returns false once the job's keys have changed, or the shutdown has begun. */
   isCurrent(): boolean;
   /**
-   * Starts a missed run late, unless another process is first. Resolves to whether this process got the lock that allows one run per
-   * scheduled time.
+   * Runs the job late for a scheduled time that was missed. The processes compete for that run by taking a lock. Resolves to true if this
+   * process has won, and to false if another process was first.
    */
   runLate(due: Due): Promise<boolean>;
 }
@@ -66,8 +66,8 @@ export class TickReview {
   }
 
   /**
-   * Called when this process has skipped a scheduled run, because the lock for that scheduled time was busy. Verifies that another process
-   * really has the run, and otherwise starts the check for a missed run.
+   * Checks that another process has really run the job, after this process has skipped a scheduled run. A process skips a run if it fails
+   * to get the lock that is named after the scheduled time. If no other process's run is found, this starts the search for a missed run.
    */
   afterSkip(tick: Tick): void {
     if (this.skipTimer !== undefined) return;
@@ -83,8 +83,8 @@ export class TickReview {
   async wouldCatchUp(late: number): Promise<boolean> {
     if (!this.isInWindow(late)) return false;
     const record = await this.recorder.read();
-    // In a test without a scheduler, the job has no status record in the store, because only scheduled jobs write one at startup. Such a
-    // job still makes up for a missed run.
+    // A missed run is made up for unless the job's status record in the store says that the job was stopped. In a test without a scheduler
+    // there is no such record, because only scheduled jobs write one. The run is made up for in that case too.
     return record === undefined ? this.recorder.job.schedule() === undefined : record.stoppedAt === undefined;
   }
 
@@ -105,9 +105,8 @@ export class TickReview {
     if (!record || !first || !timetable) return true;
     const now = Date.now();
     if (first.at > now) {
-      // The job's next run is not due yet, so nothing was missed. But with `@Interval`, each process has its own timer, and the process
-      // that should start that run may have died. This process's timer may fire only in a later period. In that case, look for a missed run
-      // again once the next run is due.
+      // The next run is not due yet, so nothing has been missed so far. With `@Interval`, however, that run may depend on the timer of
+      // another process, which may have died. So if this process's own timer fires only in a later period, check again when the run is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, MAX_TIMER_MS));
       return true;
@@ -127,8 +126,8 @@ export class TickReview {
   }
 
   /**
-   * Asks the store whether any process has taken the lock for this scheduled time, and so has run the job. If one has, that is written to
-   * the job's status record. Resolves to whether one has.
+   * Checks whether any process has already run the job for this scheduled time, and resolves to true if so. Before a run, a process takes a
+   * lock that is named after the time, so this looks for that lock in the store. A run that is found is noted in the job's status record.
    */
   private async recordIfClaimed(tick: Tick): Promise<boolean> {
     if (!(await isClaimed(this.job.strategy, this.recorder.job.key, tick))) return false;

@@ -8,8 +8,8 @@ import type { Due } from '../../../core/features/jobs/tick.js';
 import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-call-observer.js';
 
 /**
- * A running job regularly writes a heartbeat to the store, and counts as dead if none arrives for one `ttl`. This is the lowest `ttl` for
- * that purpose. With a shorter one, a process that is merely busy would look dead.
+ * The minimum time without a heartbeat after which a running job is considered dead. A running job regularly writes a heartbeat to the
+ * store, and the timeout is normally the job's `ttl`. With a timeout below this minimum, a process that is merely busy would look dead.
  */
 const MIN_TTL_MS = 1_000;
 

@@ -24,8 +24,8 @@ import { releaseLease, type LockRequest, type LockStrategy } from '../../../cont
 import { claimKey, MAX_CLOCK_ERROR_MS, type Tick } from '../../../core/features/jobs/tick.js';
 
 /**
- * Before a scheduled run, a process takes a lock for that scheduled time. This is for how long the process retries if the store is down. A
- * suspended serverless database needs seconds to wake up.
+ * For how long a server keeps trying to start a scheduled run while the store is down. The run can't start without a lock from the store.
+ * The time is generous, because a suspended serverless database needs seconds to wake up.
  */
 const MAX_RETRY_MS = 60_000;
 
@@ -156,9 +156,9 @@ export async function claimTick({
   waitsForStore,
 }: ClaimRequest): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  // The time until which a busy lock is tried again. Normally there is no retry, because a busy lock means that another server runs the
-  // job. But an attempt of this server that got no response may have taken the lock, which then stays busy for up to one `ttl`. That wait
-  // counts from the store's next response, so the value is undefined while the store is unavailable.
+  // The time until which a busy lock is tried again. Normally it isn't, because a busy lock means that another server runs the job.
+  // The exception is after an attempt that got no response. That attempt may have taken the lock, which then stays busy for up to one
+  // `ttl`. The value is undefined while the store is unavailable, and is set to about one `ttl` ahead when the store responds again.
   let retryBusyUntil: number | undefined = -Infinity;
 
   for (;;) {
@@ -188,7 +188,8 @@ async function tryClaim(strategy: LockStrategy, request: LockRequest): Promise<E
     try {
       await lease.transaction?.commit();
     } finally {
-      // A failed release is harmless, because the store has already marked the scheduled time as taken.
+      // Ignore a failed release. The lock is meant to stay taken anyway (`holdAtLeast`), to tell other servers that this scheduled run is
+      // taken.
       await releaseLease(lease, true).catch(() => undefined);
     }
     return undefined;

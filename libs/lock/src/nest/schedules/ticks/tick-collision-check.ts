@@ -31,7 +31,10 @@ interface Method {
 /** A scheduled job, with the key and the strategy of the lock that lets only one server run each of its scheduled times. */
 export interface Claimant {
   readonly method: Method;
-  /** The job's keys joined into one string, as they appear in the name of the lock for each scheduled time. */
+  /**
+   * The job's lock keys, joined by spaces. Before each run, the job takes an extra lock that is named after this string and the scheduled
+   * time.
+   */
   readonly key: string;
   /** The job's keys, in the form in which the store locks them. */
   readonly locks: readonly string[];

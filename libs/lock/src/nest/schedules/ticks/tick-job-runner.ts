@@ -48,7 +48,10 @@ export interface JobParts {
   readonly claims: PendingClaims;
 }
 
-/** A job's method. The fields of `LockedMethod` describe the lowest lock decorator on the method. */
+/**
+ * The method of a scheduled job. If the method has several lock decorators, the fields from `LockedMethod` describe the one closest to the
+ * method.
+ */
 export interface JobMethod extends LockedMethod {
   readonly instance: object;
   readonly key: MethodKey;
@@ -83,16 +86,16 @@ interface Target {
 }
 
 /**
- * A job that runs at most this often logs a warning when it skips a run because its key is held. A more frequent job usually skips on
- * purpose.
+ * Decides which jobs log a warning when they skip a run because their key is held: those whose runs are at least this far apart. A more
+ * frequent job usually skips on purpose.
  */
 const MIN_RARE_SPAN_MS = 3_600_000;
 
 const SKIP_WARNING_INTERVAL_MS = 60_000;
 
 /**
- * Empty callbacks for watching a run whose strategy can't store job records. Such a run is watched only to decide whether to retry a busy
- * key.
+ * No-op callbacks for `watchCalls`, used if the job's strategy can't store status records. There is then nothing to record about a run.
+ * `watchCalls` is still needed, because it also decides whether to retry when the job's key is busy.
  */
 const UNRECORDED = { called: (): void => undefined, entered: (): void => undefined };
 
@@ -101,8 +104,8 @@ export class TickJob {
   private hasStarted = false;
   private readonly skipWarnings = new LogThrottle(SKIP_WARNING_INTERVAL_MS);
   /**
-   * The scheduled times for which this process runs the job without the lock that allows one run per time, because the store was down and
-   * the job has `whenUnavailable: 'run'`. Other servers may run the job for those times too.
+   * The scheduled times at which this process ran the job without coordinating with other servers. That happens if the store is down and
+   * the job has `whenUnavailable: 'run'`. Other servers may have run the job at those times too.
    */
   private readonly unclaimed = new WeakSet<Tick>();
 
@@ -120,11 +123,11 @@ export class TickJob {
   }
 
   /**
-   * Before each run, a job takes an extra lock for the scheduled time. If the method has a second lock decorator below `@ExclusiveJob`,
-   * that extra lock normally uses the strategy of the lowest decorator.
+   * Decides which strategy a job uses for the extra lock that lets only one server run each scheduled time. This matters if the method has
+   * a second lock decorator below `@ExclusiveJob`. All servers must decide alike, or each of them would run the job.
    *
-   * This returns true if the strategy of `@ExclusiveJob` is used instead. That happens if only `@ExclusiveJob` locks across processes. All
-   * servers must choose the same strategy, or each of them would run the job.
+   * Returns false to use the lowest decorator's strategy, which is the normal case. Returns true to use the strategy of `@ExclusiveJob`, if
+   * that one locks across processes and the other doesn't.
    */
   private claimsByUpperLock(key: string): boolean {
     const {
@@ -152,8 +155,8 @@ export class TickJob {
   }
 
   /**
-   * The name of the job's strategy, and whether that strategy keeps job records. If the job's keys can't be resolved yet, the strategy is
-   * chosen by the first segment of the key.
+   * Returns the name of the job's strategy, and whether that strategy can store status records of jobs. If the job's full key can't be
+   * computed yet, the start of the key selects the strategy, such as `report` in `report:<region>`.
    */
   strategyInfo(): { readonly strategy: string; readonly keepsRecords: boolean } {
     const { strategies } = this.app;
@@ -206,8 +209,8 @@ export class TickJob {
     if (this.app.claims.isClosed) return;
     if (target === undefined) return void (await call());
     this.pollSchedule();
-    // A test can simulate a missed run with `fireTick`. The job then runs only if its option `catchUp` allows that delay, and the job
-    // wasn't stopped.
+    // With the test helper `fireTick`, a test can simulate a run that was missed `tick.late` milliseconds ago. Run the job then only if its
+    // option `catchUp` allows that delay, and the job hasn't been stopped.
     if ('isTest' in tick && tick.late !== undefined && !(await target.review?.wouldCatchUp(tick.late)))
       return;
     this.collisionDetector.recordFiring(this.claimantOf(target), tick);
@@ -247,19 +250,20 @@ export class TickJob {
     const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
     const options = resolveLockOptions(chosen.options, app.defaults);
     if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
-    // With `whenUnavailable: 'run'`, the job runs while the store is down, so no lock marks its scheduled time as done. The option
-    // `catchUp` would later take that run for a missed one, and repeat it. So if the method has two lock decorators, both must allow such a
-    // run.
+    // This job has both `catchUp` and `whenUnavailable: 'run'`, which is risky. A run while the store is down leaves no trace in the store,
+    // so `catchUp` would later repeat that run. If the method has two lock decorators, such a run is therefore allowed only if both
+    // decorators have `whenUnavailable: 'run'`.
     return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
   }
 
   /**
-   * Before each run, a job takes an extra lock for the scheduled time, so that only one server runs. This returns the keys that go into
-   * that lock's name, which are normally the job's own keys.
+   * Before each run, a job takes an extra lock for the scheduled time, so that only one server runs the job. This returns the keys that the
+   * extra lock is named after. Normally these are the job's own keys.
    *
-   * The keys are unknown if a decorator above the lock supplies the method's arguments, for example once per tenant. Then the key's
-   * template is used. But if such a job has `holdAtLeast`, the result is empty, and no extra lock is taken. `holdAtLeast` already keeps
-   * other servers out of each key, and the servers may have different tenants.
+   * The job's keys can't be computed yet if another decorator supplies the method's arguments, for example a tenant's id. In that case:
+   * - The key's template is returned, such as `report:<tenant>`.
+   * - If the job has `holdAtLeast`, nothing is returned, and no extra lock is taken. That option already keeps other servers from repeating
+   *   a tenant's run, and each server may have different tenants.
    */
   private keysOfTick(args: readonly unknown[]): readonly string[] {
     const { instance, key, label, catchUp, jobLock } = this.method;
@@ -274,9 +278,9 @@ export class TickJob {
 
   private targetOf(typed: readonly string[]): Target | undefined {
     const { key: methodKey, options, jobLock } = this.method;
-    // Builds the key under which the store keeps the job's status and marks its scheduled runs as taken. The key's form must not change
-    // between releases. So the key stays as the user wrote it, unless its template has a placeholder and the decorator itself has
-    // `normalize: true`.
+    // Builds the key under which the store keeps the job's status, and marks its scheduled runs as taken. All releases of the library must
+    // build the same key. So the key is normalized (`report:042` to `report:42`) only if its template has a placeholder, and the decorator
+    // itself has `normalize: true`. Otherwise it stays as the user wrote it.
     const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
     const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
     const keys = [...new Set(given)].sort();
@@ -402,10 +406,10 @@ export class TickJob {
   }
 
   /**
-   * Called when this server was chosen for a scheduled run, but couldn't lock the job's key. Resolves to whether to try again.
+   * Decides whether to try again after this server has won a scheduled run, but has failed to lock the job's key.
    *
-   * A retry happens only if the store has just restarted, and grants no locks for a grace period. In a Redis Cluster, that may affect only
-   * the node with the job's key, and not the node that has chosen this server.
+   * It retries only if the store has just restarted, and refuses all locks for a short grace period. A server can win a run during that
+   * period in a Redis Cluster, where only the Redis node with the job's key may have restarted.
    */
   private async shouldRetryAcquire(
     lockError: unknown,
@@ -423,11 +427,11 @@ export class TickJob {
   }
 
   /**
-   * Warns that this server has won a scheduled run but skips it, because the job's key is held. No other server will perform that run, and
-   * it is not made up for later, even with `waitForCompletion`.
+   * Logs a warning that a scheduled run is lost. This server has won the run, but must skip it, because the job's key is held. No other
+   * server performs that run, and it is not made up for later, even with `waitForCompletion`.
    *
-   * A frequent job normally doesn't warn, because it skips on purpose: its previous run is still going, or it makes way for rarer work. It
-   * does warn if another job with the same key is at least as frequent, because that job can hold the key at every scheduled time.
+   * A job that runs more often than hourly gets no warning, because it usually skips on purpose, for example while its previous run is
+   * still going. The exception is a job that shares its key with an equally or more frequent job, which could block it every time.
    */
   private warnOfSkip({ locks, strategy }: Target, tick: Tick, { key }: LockBusyError): void {
     const isRival = (job: TickJob): boolean => {
@@ -468,8 +472,9 @@ export class TickJob {
       await (instance as Record<string | symbol, () => unknown>)[propertyKey]();
     };
     const claiming = this.claim(target, tick);
-    // A lock marks each scheduled time as taken, but that lock expires. This process may have been suspended for so long that another
-    // server has run the job, and that server's lock has expired. So getting the lock counts only while no earlier lock can have expired.
+    // Whether this process may perform the late run. The process must get the lock that marks the scheduled time as taken, but that is not
+    // enough. If the process was suspended for long, another server may have run the job, and that server's lock may have expired since. So
+    // also check that too little time has passed for such an expiry.
     const isOwn = claiming.then(
       (isGranted) => isGranted && isWithinClaimLifetime(tick),
       () => false,

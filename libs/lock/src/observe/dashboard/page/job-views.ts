@@ -18,15 +18,19 @@ import {
   usualActivity,
 } from './timeline-drawing.js';
 
-/*
- * Renders jobs, in the overview and on the page of their lock: whether the last run succeeded, and if not, which run last did.
+/**
+ * Renders scheduled jobs on the dashboard, both in the overview and on the page of a job's lock. Each job shows whether its last run
+ * succeeded, and if not, when it last succeeded. Times are in the browser's time zone.
  *
- * Each run is a bar, red if it failed, and a gap means that the job didn't run. Times are in the browser's time zone. Except with
- * `redisLock()`, a hollow bar is a run that another server took. The row names that server only if the store has a status record for the
- * job.
+ * On a job's timeline, each run is a bar, which is red if the run failed. A gap means that the job didn't run. A hollow bar is a run on
+ * another server, whose details are unknown. That doesn't happen with `redisLock()`, where servers can query each other. The other server's
+ * name is shown only if the store has a status record for the job.
  */
 
-/** The time within which a run appears in the job's status record in the store, unless the run's process writes no such records. */
+/**
+ * How long the dashboard expects it to take until a job's run appears in the job's status record in the store. If a run is still missing
+ * after this time, its server is assumed to write no status records.
+ */
 const MAX_RECORD_DELAY_MS = 10_000;
 
 export function jobsHeading(text: string, jobs: readonly JobRow[]): TemplateResult {

@@ -69,8 +69,9 @@ export function lockIntroduction(
 ): TemplateResult {
   const { lane, jobs = [], store } = details;
   const [holder] = lane.holders;
-  // Decides whether to show the release button. After the visitor has released the lock, the data may still name the old holder, for
-  // example if its process is dead. So the button comes back only if a different call holds the lock, and is stuck too.
+  // Decides whether to show the release button. After the visitor has released the lock, the data may still show the old holder, for
+  // example if its process is dead. So the button returns only when a different call (one with another `token`) holds the lock, and is
+  // stuck too.
   const mayRelease =
     details.mayRelease &&
     (releasedToken === undefined || (holder?.token !== releasedToken && isHolderStuck(lane)));
@@ -117,8 +118,8 @@ function holderSentence({ trouble, holders, holds, usualHold }: LockRow): Templa
   const others =
     holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
   /**
-   * Whether the page's timeline has a row for the holder. That row already shows whether the holder's process is alive. The sentence built
-   * below then repeats this only on phones, where the row is too narrow to show it.
+   * Whether the page's timeline has a row for the holder. That row says whether the holder's process is alive, except on phones, where it
+   * is too narrow. So if there is a row, the text below gets the class `phone`, and repeats that information only on phones.
    */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;
@@ -254,8 +255,8 @@ function holderNow({ held, process, remaining }: ListedHolder, trouble: LockRow[
 }
 
 /**
- * Draws a lock's activity as a column chart in a single row. This replaces the bars of {@link holderRows} if the lock was taken too often
- * to draw each time.
+ * Draws how often a lock was taken over time, as a column chart. It is used for a lock that was taken too often to give each call its own
+ * bar, as {@link holderRows} does.
  */
 function crowdedRow({ activity: steps, usualHold }: LockRow, servers: string): TemplateResult {
   return html`<div class="row sibling">

@@ -35,7 +35,10 @@ export interface PageState {
   readonly noticeUntil?: number;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;
-  /** The fencing token of the holder that the visitor has released since they opened the lock. */
+  /**
+   * Identifies the call whose lock the visitor has just released by force. The value is that call's fencing token, a number that differs
+   * for each holder of a lock. The page uses it to hide the release button while the data still shows that call.
+   */
   readonly releasedToken?: number;
 }
 

@@ -26,8 +26,8 @@ export interface Overview {
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
   /**
-   * Set if this server can't see all locks of the other servers, and says how much it does see. With several strategies, this is the value
-   * of the most limited one.
+   * How much this server can see of the locks of other servers. Absent if it sees all of them. If the application has several strategies,
+   * this describes the strategy that sees the least.
    */
   readonly coverage?: Coverage;
   /** The name of a store that doesn't respond. */
@@ -88,8 +88,8 @@ export interface LockRow extends Omit<ListedLock, 'waiters'> {
   readonly holds: readonly Hold[];
   readonly activity: Activity;
   /**
-   * True if the store names a holder, but the holder's process has sent no details about the call. That happens only with a strategy whose
-   * processes can't query each other.
+   * True if the store shows that the lock is held, but the holder's server has sent no details, such as the method's name. That happens
+   * only if the servers can't query each other, as with `sqlLock()`.
    */
   readonly isUnreported?: boolean;
   /** How many calls found the lock busy, and failed or were skipped. */
@@ -141,7 +141,8 @@ export interface TemplateRow {
   /** The 99th percentile of the waiting times. */
   readonly wait: number;
   /**
-   * The 99th percentile of the holding times, or for how long the leader has led. Undefined until a holder has released one of the locks.
+   * The 99th percentile of how long these locks were held, in milliseconds. Undefined until one of them has been released. For a leader
+   * election (`LockService.lead`), this is instead for how long the current leader has been in charge.
    */
   readonly held?: number;
   readonly turnedAway: number;

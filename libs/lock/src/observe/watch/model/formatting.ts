@@ -101,7 +101,10 @@ export function sentences(all: readonly (string | undefined)[]): string | undefi
 /** The headline in place of "Nothing is stuck." if a stuck lock may have been missed. */
 export const UNCHECKED_HEADLINE = 'Not all locks were checked.';
 
-/** The first line of the dashboard or of the CLI's output. `answer` says whether something is wrong, and `rest` gives the consequences. */
+/**
+ * The first line of the dashboard or of the CLI's output. `answer` says whether something is wrong, such as "stock:42 is stuck." `rest`
+ * follows it with the consequences, such as how many calls wait.
+ */
 export interface Headline {
   readonly mood: 'stuck' | 'waiting' | 'calm';
   readonly answer: string;
@@ -143,8 +146,8 @@ export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined 
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = lockHeadlineOf(worst);
   const calls = waitingBehind(worst, locks);
-  // Chooses between two headlines for a stuck lock that also uses up the database connection pool. If calls are waiting for the lock, and
-  // the full pool has not affected any call yet, the headline is about the waiting calls.
+  // A stuck lock may also use up the database connection pool, and the headline can name only one of the two problems. This is true if it
+  // should name the calls that wait for the lock. That is so if there are such calls, and the full pool has not harmed any call yet.
   const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
   const starvation =
     worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);
@@ -260,7 +263,10 @@ export function isUrgent({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble !== undefined && trouble !== 'crowded';
 }
 
-/** Whether the current holder causes the lock's trouble. If the lock was lost, the current holder is only the innocent successor. */
+/**
+ * Whether the lock's current holder is to blame for its trouble. False for a lost lock, because an earlier call has lost it, and not the
+ * current holder.
+ */
 export function isHolderStuck({ trouble }: Pick<Lock, 'trouble'>): boolean {
   return trouble === 'stuck' || trouble === 'stuck behind';
 }
@@ -276,8 +282,8 @@ function outageHeadlineOf({ outage, recentFailures = 0 }: Locks): Headline | und
 /** The overview's headline. It names the worst lock, outage or job, or says that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled } = overview;
-  // A lock that is stuck or lost, or that leaves calls without a database connection, gets the headline before an outage or a failed job. A
-  // monthly job stays failed for weeks, and must not hide such a lock.
+  // Whether the headline should be about a lock, and not about a store outage or a failed job. That is so if a lock is stuck or lost, or if
+  // its slow calls use up the database connection pool. Otherwise a monthly job, which stays failed for weeks, would hide such a lock.
   const isCause =
     troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
   const other = isCause ? undefined : (outageHeadlineOf(overview) ?? jobsHeadlineOf(overview.jobs));
@@ -304,14 +310,17 @@ function waitsText(overview: Locks): string {
       ? 'The connected servers have not used a lock yet.'
       : 'This server has not used a lock yet.';
   if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
-  // Before saying that no call waits, count the waiters of the held locks too. `longestWait` alone would miss calls on servers that can't
-  // be queried.
+  // `longestWait` misses calls on servers that can't be queried. So before saying "No call waits", also check whether any held lock lists
+  // waiting calls.
   const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);
   if (calls === 0) return `No call waits${scopeText(coverage)}.`;
   return `${waitingText(calls, coverage !== undefined)}.`;
 }
 
-/** Returns " on this server" if the short waits of other servers are unknown, and otherwise nothing. */
+/**
+ * Returns " on this server", to qualify a sentence such as "No call waits", if this server can't see all waiting calls of other servers.
+ * Otherwise returns an empty string.
+ */
 export function scopeText(coverage: Coverage | undefined): string {
   return coverage === undefined ? '' : ' on this server';
 }

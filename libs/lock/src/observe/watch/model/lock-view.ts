@@ -19,15 +19,15 @@ export interface LockView extends LockRow {
   /** The waiting calls, in the order of the queue. */
   readonly queue: readonly ListedWaiter[];
   /**
-   * The keys that this lock's holders wait for. If a holder's wait has timed out, that key stays listed until a later holder of this lock
-   * has finished.
+   * The keys of other locks that this lock's holders are waiting for, as in a nested locked call. After such a wait has timed out, its key
+   * stays listed until a later call has taken and released this lock.
    */
   readonly waitsFor?: readonly string[];
   /** For each call whose wait for this lock has timed out: how long ago that was, and which other locks the call held. */
   readonly timeouts?: readonly Pick<AgedCall, 'to' | 'held'>[];
   /**
-   * For how many milliseconds all attempts of this process to get the lock have found it busy. Set only with a strategy whose processes
-   * can't query each other.
+   * For how many milliseconds this process has been trying to get the lock, and has found it busy every time. A long time suggests that a
+   * holder on another server hangs. Set only if the servers can't query each other, as with `typeormLock()`.
    */
   readonly refusedFor?: number;
   /**
@@ -36,7 +36,7 @@ export interface LockView extends LockRow {
   readonly normalHold?: number;
   /** Whether the calls for this lock are waiting for a database connection, and not for a holder. */
   readonly isStarved?: boolean;
-  /** Whether a leader holds the lock. */
+  /** Whether the winner of a leader election (`LockService.lead`) holds this lock. Such a lock is held for a long time on purpose. */
   readonly isLed?: boolean;
   /** Whether a holder has recently lost the lock, or is still running after losing it. */
   readonly isLost: boolean;
@@ -50,7 +50,7 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   readonly strategy: string;
   readonly runs: readonly Hold[];
   readonly lastSuccess?: Hold;
-  /** The server of the leader. */
+  /** If this key is used for a leader election (`LockService.lead`): the name of the server that is the leader now. */
   readonly leader?: string;
   /** The 99th percentiles of the template's waiting and holding times, in milliseconds. */
   readonly usualWait?: number;
@@ -89,7 +89,8 @@ const RATE_WINDOW_MS = 3.5 * STEP;
 /** A lock counts as having a queue once a call has waited this long. A shorter wait only means that two calls happened to overlap. */
 const MIN_QUEUE_MS = 100;
 /**
- * The bounds of the time after which a lock's queue counts as stalled. That time is twice the average holding time of the earlier holders.
+ * A lock's queue is considered stalled if the current holder takes twice as long as earlier holders took on average. These two constants
+ * are the minimum and the maximum for that threshold.
  */
 const MIN_STANDSTILL_MS = 1_000;
 const MAX_STANDSTILL_MS = 10_000;
@@ -186,8 +187,8 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
 }
 
 /**
- * Whether this lock is used for a leader election (`LockService.lead`), and so is held for long on purpose. If nothing is known about the
- * holder, the waiters tell: they are then candidates for the leadership.
+ * Whether this lock is used for a leader election (`LockService.lead`), and so is held for a long time on purpose. If the holder is
+ * unknown, this checks whether the waiting calls are waiting to become the leader.
  */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
@@ -236,7 +237,7 @@ function withoutEndedWaits(parts: LockViewParts): LockViewParts {
   return { ...parts, reports: new Map(reports) };
 }
 
-/** The holders that the store reports, with details from their processes. */
+/** Lists the current holders of one lock. The store says who holds the lock, and each holder's process adds details, such as the method. */
 function holdersOf({
   processes,
   reports,
@@ -249,9 +250,9 @@ function holdersOf({
   );
   const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
-      // Keeps only the calls that still hold the lock. A holder from a stored status report (`isNotice`) may have ended, because such a
-      // report is some seconds old. That holder is kept only if no later holder (with a higher fencing token) is known, and the store
-      // doesn't say that the lock is free.
+      // Keeps only the calls that still hold the lock. A report that was read from the store (`isNotice`) is some seconds old, so its
+      // holder may have finished. Drop such a holder if the store says that the lock is free, or if a newer holder (with a higher `token`)
+      // is known.
       .filter(
         ({ isLost, token }) =>
           !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
@@ -273,8 +274,8 @@ function holdersOf({
       return { label: HELD_AT_LEAST, process: UNNAMED, remaining: storeHolder.remaining };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
-    // The store may name no process, but a reason why the lock stays closed without a holder: the option `holdAtLeast`, or a recent restart
-    // of the store. That reason is then shown as the label.
+    // In place of a process, the store may name a reason why nobody can take the lock: the option `holdAtLeast`, or a recent restart of the
+    // store. The dashboard then shows that reason where it would show the holder's method.
     const label = process === undefined ? name : undefined;
     return { ...storeHolder, label, process: process ?? UNNAMED, held };
   });
@@ -295,12 +296,12 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entries = storeState?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
-    // A waiter can appear both in its process's report and in the store's list. This many items are cut from the end of the store's list,
-    // where the reported waiters are, so that none is shown twice. The count `waiting` is used, because a report lists at most a hundred
-    // waiters.
+    // The number of waiting calls that the processes have reported themselves. The store lists those calls too, at the end of its list. So
+    // this many items are cut from that list below, or the calls would be shown twice. The counter `waiting` is used because a report's own
+    // list stops at a hundred calls.
     const own = sum([...reports.values()].map(({ waiting }) => waiting));
-    // Makes sure that the store's first waiter is shown if its process has reported no waiter. Outdated reports can count too many waiters,
-    // and the `slice` below would then cut that waiter off.
+    // The `slice` below drops as many waiters from the store's list as the processes have reported. Outdated reports can make that number
+    // too high. So always keep the store's first waiter if its process has reported no waiter itself.
     const first = processOf(entries.at(0) ?? '', false);
     const isMissing = first !== undefined && !here.some(({ process }) => isSameProcess(process, first));
     const others = entries.slice(0, Math.max(Number(isMissing), entries.length - own)).map((name) => {
@@ -323,8 +324,8 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entriesOf = new Map<string, number>();
   for (const { name, isOne } of queue)
     entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
-  // Finds the waiting calls that are no longer in the store's queue. Redis can grant a lock to several calls of one process at once, which
-  // then take turns. Those calls are next, so they are listed first.
+  // Finds the calls that are still waiting, although they have left the store's queue. Redis can grant a lock to a group of calls from one
+  // process, which then run one after another. Those calls get the lock next, so they are listed first.
   const granted = [...calls].flatMap(([name, waiting]) => {
     return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
   });
@@ -425,10 +426,10 @@ export function rateOf({ taken }: Steps): number {
 }
 
 /**
- * How fast a lock's queue is moving: the calls per second that have got the lock since the oldest waiter arrived. The usual average over 35
- * seconds would be too low, because it includes the idle time before a burst.
+ * How fast a lock's queue is moving, in calls per second that have got the lock since the oldest waiting call arrived. `rateOf` would give
+ * too low a number, because its average over 35 seconds includes the idle time before a burst of calls.
  *
- * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the history doesn't reach back far enough.
+ * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the recorded calls don't reach back far enough.
  */
 function queueRateOf(
   past: readonly Hold[],
@@ -438,8 +439,8 @@ function queueRateOf(
 ): number | undefined {
   if (longestWait < MIN_QUEUE_MS) return undefined;
   const served = past.filter(({ to }) => to <= Math.min(longestWait, RATE_WINDOW_MS));
-  // How many milliseconds ago the lock was last released. This stands in for the current holder's holding time if the store doesn't know
-  // that time.
+  // How many milliseconds ago the lock was last released. If the store doesn't know for how long the current holder has had the lock, this
+  // value serves as an estimate.
   const released = served.length === 0 ? 0 : Math.min(...served.map(({ to }) => to));
   const standstill = holders.length === 0 ? 0 : Math.min(...holders.map(({ held = released }) => held));
   const average = sum(served.map(({ from, to }) => from - to)) / Math.max(1, served.length);

@@ -20,13 +20,14 @@ export interface SummaryQuestion {
   readonly search?: string;
   readonly limit: number;
   /**
-   * Whether a process should also report locks that it has held for over a second without a waiter of its own. They are needed if only the
-   * store knows whether other processes wait for them. Used only if `which` is `troubled`.
+   * Asks a process to also report each lock that it has held for over a second, even if none of its own calls waits for that lock. Calls in
+   * other processes may be waiting, and with some strategies only the store knows that. Used only if `which` is `troubled`.
    */
   readonly withHeld?: boolean;
   /**
-   * True if the asking process can see all holders anyway, for example in the store's list of locks. Without this flag, the responding
-   * process ranks a key as urgent whenever a call has found it busy, because an unseen holder may hang. Used only if `which` is `troubled`.
+   * True if the sender of this request can see all lock holders by itself, for example in the store's list of locks. If it can't, a holder
+   * may hang unseen, so the responding process marks every key that its calls have found busy as urgent. Used only if `which` is
+   * `troubled`.
    */
   readonly knowsHolders?: boolean;
   /**
@@ -62,22 +63,25 @@ export interface Summary extends Answer {
   /** Calls of the last minute that got a `LockUnavailableError`. */
   readonly recentFailures?: number;
   /**
-   * The keys that fit the question, the most urgent first. `weight` is the urgency score: highest for a lost lock, then for a long wait
-   * (see `key-ranking.ts`).
+   * The keys that match the request, the most urgent first. `weight` scores the urgency: a lost lock scores highest, and then a lock with a
+   * long wait (see `key-ranking.ts`).
    */
   readonly keys: readonly (readonly [key: string, weight: number])[];
   readonly moreKeys: number;
   /**
-   * True if `keys` may be missing a stuck lock, because the process's history was full and has dropped a key that was busy in the last
-   * minute. Set only in response to a query for `troubled` keys.
+   * True if the list `keys` may be missing a stuck lock. A process remembers only a limited number of busy keys, and this process has had
+   * to forget one that was busy in the last minute. Set only if the request asks for `troubled` keys.
    */
   readonly hasDroppedKeys?: boolean;
-  /** The locks that the process has held for over 30 seconds, the oldest first. Sent only if the question has the field `oldest`. */
+  /**
+   * The locks that the process has held for over 30 seconds, the oldest first. Sent only if the request asks for them, with
+   * `SummaryQuestion.oldest`.
+   */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
   /**
-   * The keys that the process has held for over 30 seconds but that didn't fit into `longHolds`, the oldest first. `moreLongHolds` has only
-   * their number. With the names, a key that several processes hold is counted only once.
+   * The names of further keys that the process has held for over 30 seconds, the oldest first. These keys didn't fit into `longHolds`.
+   * Their names let the receiver count a key only once, even if several processes hold it.
    */
   readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
@@ -94,7 +98,7 @@ export interface TemplateSummary {
   readonly template: string;
   /** Whether the calls with this key template skip their work when the lock is busy. */
   readonly isJob: boolean;
-  /** The method of a job. */
+  /** If these locks belong to a job: the name of the job's method, such as `Reports.send`. */
   readonly label?: string;
   readonly limit: number;
   readonly holding: number;
@@ -103,8 +107,8 @@ export interface TemplateSummary {
   /** For how long this process has been the leader (`LockService.lead`). */
   readonly leads?: number;
   /**
-   * How much the key template was used in each ten seconds of the last 15 minutes. This field and `runs` are empty unless the question asks
-   * for `troubled` keys.
+   * How much the locks of this key template, such as `stock:<id>`, were used in each ten seconds of the last 15 minutes. This field and
+   * `runs` are filled only if the request asks for `troubled` keys, as the dashboard's overview does.
    */
   readonly steps: Steps;
   /**
@@ -114,15 +118,16 @@ export interface TemplateSummary {
   readonly waits: readonly number[];
   readonly holds: readonly number[];
   /**
-   * A job's runs in the last 15 minutes, the oldest first. If there was none, or there were more than 200, only the last ended run is sent.
+   * A job's runs in the last 15 minutes, the oldest first. If the job ran more than 200 times in that period, or not at all, the list has
+   * only the most recent finished run.
    */
   readonly runs: readonly AgedCall[];
   readonly lastSuccess?: AgedCall;
   /** For each run of a job that failed or was interrupted in the last 15 minutes, how many milliseconds ago it ended. */
   readonly failures?: readonly number[];
   /**
-   * For each time that this process skipped the job because another process had its lock: how many milliseconds ago that was. Sent only if
-   * the query sets `withHeld`.
+   * The runs of this job that other processes took, each in milliseconds ago. This process knows of them because it found the lock busy,
+   * and skipped its own run. Sent only if the request sets `withHeld`.
    */
   readonly elsewhere?: readonly number[];
 }
@@ -147,24 +152,28 @@ export interface AgedCall {
   readonly outcome?: RunEnding;
   /** If a job's run threw: the error's class and code, but never its message. */
   readonly error?: string;
-  /** If the call's wait has timed out: the locks that the call held meanwhile. Absent for a call that doesn't wait. */
+  /**
+   * The keys of the other locks that this call held while it waited. Set only if the call waited for this lock and timed out, and not if it
+   * gave up at once.
+   */
   readonly held?: readonly string[];
 }
 
 export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
   /**
-   * The name of the strategy. Set only if this object is written to the store as a status report, and not sent as the response to a query.
+   * The name of the strategy that the keys belong to. Set only if the process writes this object to the store, for others to read later. A
+   * direct response to a query doesn't need it.
    */
   readonly strategy?: string;
   /**
-   * How many long-held keys didn't fit into the status reports that the process writes to the store. Absent in a response to a query, and
-   * if the store can list all locks by itself.
+   * The number of keys that the process has held for a long time, but has left out of its reports to the store, whose number is limited.
+   * Absent if the store can list all locks by itself, and in a direct response to a query.
    */
   readonly unreportedHolds?: number;
   /**
-   * True if some keys that calls wait for didn't fit into the status reports that the process writes to the store. Absent in a response to
-   * a query.
+   * True if the process has left some keys out of its reports to the store, although calls are waiting for those keys. The number of such
+   * reports is limited. Absent in a direct response to a query.
    */
   readonly hasDroppedKeys?: boolean;
 }
@@ -183,7 +192,7 @@ export interface KeyReport {
   readonly key: string;
   readonly template?: string;
   readonly holders: readonly HolderReport[];
-  /** Whether `holdAtLeast` of a call that has ended still keeps others out. */
+  /** True if the key is still locked although its call has ended, because of the option `holdAtLeast`. */
   readonly isClosed?: boolean;
   readonly waiting: number;
   /** The process's calls that wait for the key, the longest wait first. */
@@ -204,22 +213,28 @@ export interface KeyReport {
   /** For how many milliseconds all attempts of the process to get the key have found it busy. */
   readonly refusedFor?: number;
   /**
-   * Other keys that this key's holders wait for. `age` is 0 for a current wait, and otherwise says how many milliseconds ago the wait timed
-   * out.
+   * The keys of other locks that this key's holders are waiting for, as in a nested locked call. `age` is 0 while the wait goes on. After a
+   * timeout, `age` says how many milliseconds ago the wait ended.
    */
   readonly awaited?: readonly (readonly [key: string, age: number])[];
   readonly lost?: AgedCall;
-  /** If holders have lost this lock: whether that was always because of `forceRelease()`. */
+  /**
+   * True if this lock was lost only through `forceRelease()`, and false if it was ever lost for another reason. Absent if no call has lost
+   * it.
+   */
   readonly isForced?: boolean;
-  /** Set if the key's holder is one of the slow calls that use up the process's connection pool. */
+  /** Set if slow locked calls use up this process's database connection pool, and the holder of this key is one of those calls. */
   readonly starves?: StarvationCounts;
-  /** Set if the key's first waiter is one of the slow calls that use up the process's connection pool. */
+  /**
+   * Set if slow locked calls use up this process's database connection pool, and the first call that waits for this key is one of them. A
+   * call that waits inside the database occupies a connection too.
+   */
   readonly waiterStarves?: StarvationCounts;
   /** Whether the key's calls wait for a connection, because slow calls of other keys use up the pool. */
   readonly isStarved?: boolean;
   /**
-   * For how many milliseconds this kind of lock is normally held (see `TemplateStats.normalHold`). Set only in a report that is written to
-   * the store, because its reader may have no statistics of its own for the key.
+   * For how many milliseconds such a lock is normally held (see `TemplateStats.normalHold`). Set only if the process writes this report to
+   * the store. The process that reads it there needs the value to tell whether the lock is stuck, and may have no statistics of its own.
    */
   readonly normalHold?: number;
   /**

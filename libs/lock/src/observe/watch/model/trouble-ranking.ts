@@ -36,8 +36,8 @@ export function findTroubled(...strategies: readonly ReadonlyMap<string, LockVie
       rankOf(one) - rankOf(other) ||
       starvingFor(other) - starvingFor(one) ||
       (calls.get(other) ?? 0) - (calls.get(one) ?? 0) ||
-      // Breaks ties by key, so that the order doesn't change with each update. Ties are usual among the locks of one deadlock, and among
-      // locks that together use up a connection pool.
+      // If two locks are equally serious, sort them by key, so that they don't swap places with each update of the dashboard. Such ties are
+      // common among the locks of one deadlock, and among locks that together use up a connection pool.
       ((one.behind ?? one.starves) === undefined ? 0 : one.key.localeCompare(other.key)),
   );
   const behind = sorted.filter((view) => view.behind !== undefined);
@@ -81,9 +81,9 @@ export function longHoldOf({ holders, isLed }: LockView): number {
 }
 
 /**
- * Whether a lock must be looked up in the store to tell if it is stuck. There are two cases:
- * - Calls want the lock, but no process reports its holder.
- * - The lock has been held for far too long. No waiter is known, but a process that wasn't queried may have one.
+ * Whether the processes' reports are not enough to tell if a lock is stuck, so that the store must be asked. There are two cases:
+ * - Calls are trying to get the lock, but no process reports a holder.
+ * - The lock has been held for far too long, and no waiting call is known. A process that wasn't queried may have one.
  *
  * @param isAlone - whether there may be other processes that were not queried
  */
@@ -109,17 +109,18 @@ function hasLeaderCandidate({ queue }: LockView): boolean {
 
 function troubleOf(view: LockView): LockTrouble | undefined {
   if (isWanted(view) && isStuck(view)) return 'stuck';
-  // A lock that another server has released with `forceRelease()` can show as lost too. With `typeormLock()` and `quorumLock()`, the holder
-  // doesn't learn why its lock is gone.
+  // This can include a lock that another server has released on purpose, with `forceRelease()`. With `typeormLock()` and `quorumLock()`,
+  // the holder doesn't learn why its lock is gone, so that looks like any other lost lock.
   if (view.isLost) return 'lost';
   return isCrowded(view) ? 'crowded' : undefined;
 }
 
 /**
- * Finds the lock that blocks this lock's holder, and returns its key. For example, the holder of A waits for B, and B is stuck: the result
- * is B. B also counts if its own holder is blocked in the same way, or if the waits form a cycle (a deadlock).
+ * Returns the key of the lock that blocks this lock's holder. For example, the holder of A waits for B, and B is stuck: the result is B.
+ * The result is also B if B's holder is itself blocked in this way, or if the waits form a cycle (a deadlock).
  *
- * @param visited - the keys seen so far. The value is true while a key is on the current path, so meeting such a key again is a deadlock.
+ * @param visited - the keys that the recursion has seen. A key maps to true while it is on the current path, so reaching it again means a
+ *   deadlock.
  */
 function stuckBehind(
   view: LockView,
@@ -137,13 +138,14 @@ function stuckBehind(
 }
 
 /**
- * Whether other calls need the lock: a call waits for the lock or for its holder's connection, or has timed out or been skipped within the
- * last minute. A lock that no other call needs is never shown as stuck, however long it is held.
+ * Whether other calls need this lock. A lock that no other call needs is never shown as stuck, however long it is held. It is needed if:
+ * - a call waits for the lock, or for the database connection that its holder occupies, or
+ * - a call has timed out or been skipped in the last minute, because the lock was busy.
  */
 function isWanted({ waiting, starves, waiters, usualHold, normalHold, timeouts = [] }: LockView): boolean {
   if (waiting > 0 || starves !== undefined || timeouts.some(({ to }) => to < RECENT_MS)) return true;
-  // A job skips its run if the lock is busy. Such a skip counts as a call that needs the lock only once the job's usual duration is known.
-  // Otherwise a long first run after a deployment would be shown as stuck.
+  // A job skips its run if the lock is busy. Treat a recent skip as a sign that the lock is needed, but only if the job's usual duration is
+  // known. Otherwise a long first run after a deployment would be shown as stuck.
   return (
     (usualHold ?? normalHold) !== undefined &&
     waiters.some(({ turnedAway }) => turnedAway.some((age) => age < RECENT_MS))
@@ -159,15 +161,17 @@ function isContended(view: LockView): boolean {
 }
 
 /**
- * Whether a lock is held for far too long. If it has several holders, the latest one counts, because calls still get in while any holder is
- * quick. A leader is never stuck, because it holds its lock for a long time on purpose.
+ * Whether a lock has been held for far too long. If several calls hold the lock at once (the option `limit`), only the newest holder is
+ * checked, because other calls still get in while any holder is quick. The winner of a leader election is never stuck, because it keeps its
+ * lock on purpose.
  */
 function isStuck(view: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
   if (view.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // Estimates for how long another server has held the lock, because `quorumLock()`, and `typeormLock()` on MySQL and MariaDB, don't record
-  // that. The estimate is the time for which calls have tried in vain to get the lock. Skipped runs of jobs don't count as such tries.
+  // Estimates for how long a call on another server has held the lock. Some strategies don't record that: `quorumLock()`, and
+  // `typeormLock()` on MySQL and MariaDB. The estimate is the time for which other calls have been failing to get the lock. Skipped runs of
+  // jobs are ignored here.
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));
@@ -183,9 +187,10 @@ function isCrowded(view: LockView): boolean {
 }
 
 /**
- * Whether a holder visibly blocks other calls, although it doesn't count as stuck yet. A hang can take minutes to count as stuck, if
- * earlier slow calls have raised the lock's normal holding time, or in a job's first run. Meanwhile the lock is shown as crowded, so that
- * the dashboard doesn't say that all is well.
+ * Whether a holder is blocking other calls, even though it has not had the lock long enough to be shown as stuck. The dashboard then shows
+ * the lock as crowded, so that it doesn't claim that all is well.
+ *
+ * Recognizing a stuck lock can take minutes: in a job's first run, or if earlier slow calls have made long holding times look normal.
  */
 function isBlocking({
   holders,
@@ -202,8 +207,8 @@ function isBlocking({
   if (timeouts.some(({ to }) => to < Math.min(held, RECENT_MS))) return true;
   if (waiting > 0 && held > MIN_STUCK_MS && (held > normalHold || longestWait(waiters) > MIN_STUCK_MS))
     return true;
-  // When one server starts a scheduled job, all other servers skip that run, which is normal. So only a skip that came over 30 seconds
-  // after the job's start is a sign of a hang.
+  // Checks whether a job's skipped runs show that its holder hangs. When one server starts a scheduled job, all other servers skip that
+  // run, which is normal. So a skip is a sign of a hang only if it came over 30 seconds after the holder had started.
   const skips = usualHold === undefined ? waiters.flatMap(({ turnedAway }) => turnedAway) : [];
   return skips.some((age) => age < Math.min(held - MIN_STUCK_MS, RECENT_MS));
 }
