@@ -22,8 +22,8 @@ import { SEQUELIZE_WATCH } from './sequelize/watch.js';
 const WATCHES = [MIKRO_ORM_WATCH, SEQUELIZE_WATCH, PRISMA_WATCH, KNEX_WATCH, KYSELY_WATCH, DRIZZLE_WATCH];
 
 /**
- * If a provider is a database client, patches it with its `watch.ts`. A client of Prisma, Drizzle, Knex or Kysely may also be in a plain
- * field of the provider.
+ * Checks whether a Nest provider is a database client. If so, the client is patched so that the library sees its statements and
+ * transactions. The provider's fields are searched too, but only for clients of Prisma, Drizzle, Knex and Kysely.
  */
 export function watchClientsOf(provider: unknown, integrations?: LockIntegrations): void {
   if (Object(provider) !== provider || Array.isArray(provider) || ArrayBuffer.isView(provider)) return;
@@ -49,7 +49,10 @@ function switchedOn(integrations: LockIntegrations = {}): readonly ClientWatch[]
  */
 export const GUARDS = { Prisma: guardPrisma, Drizzle: guardDrizzle, Knex: guardKnex, Kysely: guardKysely };
 
-/** The clients that `clsTransactions()` recognizes. The order matters: an object counts as the first client whose `rawMethod` it has. */
+/**
+ * The database clients that `clsTransactions()` recognizes, each by its method for raw SQL (`rawMethod`). The first match wins, so the
+ * order matters.
+ */
 const KNOWN_CLIENTS: readonly KnownClient[] = [PRISMA, KYSELY, KNEX, DRIZZLE];
 
 export function knownClientOf(tx: unknown): KnownClient | undefined {

@@ -19,34 +19,39 @@ export interface HostOwner {
   transactionOf(tx: object): Transaction | undefined;
 }
 
-/** All that the library remembers of one transaction host. */
+/** The state that the library keeps for one `TransactionHost` of `@nestjs-cls/transactional`. */
 export class HostRecord extends LayerSource implements AmbientContext {
   override wording = {
     ...PLAIN_WORDING,
     handle: 'the tx of that transaction, such as txHost.tx',
     joining: 'txHost.tx, not the client itself',
   };
-  /** Which of the two groups of patches in `patches.ts` have been applied to the host. */
+  /**
+   * Whether `patchContext` and `patchTransactions` (in `patches.ts`) have been applied to this `TransactionHost`, so that each runs once.
+   */
   readonly patched = { context: false, transactions: false };
   /** TypeORM's data layer, which manages the host's transactions. It is set only if the host has the adapter for TypeORM. */
   owner: HostOwner | undefined;
   /**
-   * A callback that is set only while the data layer makes the host begin a locked call's transaction. It gets the new `tx`, and the
-   * function that sets `txHost.tx`.
+   * A callback through which the library receives the new `tx` when it begins a locked call's transaction, because `withTransaction()`
+   * doesn't pass the `tx` on. The callback also gets the function that sets `txHost.tx`. The field is undefined at all other times.
    */
   wanted: ((tx: unknown, setTx: (tx: unknown) => void) => void) | undefined;
   /** Maps each `tx` whose queries the library intercepts to the library's state of that transaction. */
   readonly transactions = new WeakMap<object, Transaction>();
   /**
-   * Whether the library intercepts queries by giving the application a proxy of the `tx`, as it does for Prisma. If so, each savepoint can
-   * get its own proxy, even if the adapter creates no new `tx` for savepoints.
+   * True if the application gets a proxy of the `tx`, through which the library intercepts queries, as with Prisma. Each savepoint can then
+   * get a proxy of its own, even if the ORM creates no new `tx` for a savepoint.
    */
   routesCopy = false;
-  /** The copy of the `tx` that `txHost.tx` returns inside each savepoint. It is filled only if {@link routesCopy} is true. */
+  /**
+   * For each savepoint, the proxy of the `tx` that `txHost.tx` returns inside it. The proxy lets the library tell the savepoint's queries
+   * from others. It is used only if {@link routesCopy} is true, as for Prisma.
+   */
   readonly nestedTxs = new WeakMap<Level, unknown>();
   /**
-   * A hook that detects a lock that is taken inside a transaction of this host. It is set only if the host can't be patched: see
-   * `refuseLocksInside`. `addContext` holds hooks weakly, so this field protects the hook from garbage collection.
+   * A hook that notices when a lock is taken inside a transaction of this `TransactionHost`. `refuseLocksInside` sets it if the host can't
+   * be patched. The field only protects the hook from garbage collection, because `addContext` holds hooks weakly.
    */
   unseen: AmbientContext | undefined;
 
@@ -64,16 +69,16 @@ export class HostRecord extends LayerSource implements AmbientContext {
   }
 
   /**
-   * If the library intercepts the queries of a `tx`, remembers which transaction that `tx` belongs to. Call this before the application
-   * gets the `tx`.
+   * Remembers which transaction a `tx` belongs to. This is skipped if the library doesn't intercept the queries of that `tx`. Call this
+   * before the application gets the `tx`.
    */
   recordTx({ isRouted, tx, transaction }: LayerLink): void {
     if (isRouted) this.transactions.set(tx, transaction);
   }
 
   /**
-   * Whether `txHost.tx` must stop returning this `tx`, because its transaction was committed. If no lock is involved, this is false, so the
-   * host behaves as it does without the library.
+   * Whether the transaction of this `tx` was committed, so that `txHost.tx` must no longer return it. Always false for a transaction that
+   * involves no lock, so that the `TransactionHost` behaves there as it does without the library.
    */
   isCommitted(tx: object): boolean {
     const transaction = this.transactions.get(tx) ?? this.owner?.transactionOf(tx);

@@ -22,8 +22,8 @@ import {
 export type Begin = Adapter['wrapWithTransaction'];
 
 /**
- * Replaces the adapter's `wrapWithTransaction` for a `TransactionHost` that `clsTransactions()` uses. It runs one transaction, and delays
- * the commit until the work that was started inside has ended.
+ * Runs one transaction of a `TransactionHost` that `clsTransactions()` uses, and delays the commit until all work that was started in the
+ * transaction has ended. This function replaces `wrapWithTransaction` of the host's ORM adapter.
  */
 export function runFenceable(
   record: HostRecord,
@@ -74,8 +74,8 @@ export function runObserved(
     void attempt?.transaction.end(false);
     attempt = new LayerLink(record, undefined, options?.isolationLevel);
     attempt.receive(tx as Handle);
-    // The library's patches of the database client may see this transaction too (`watched`). They then report its end, because only they
-    // see the statements that show whether the database has really committed.
+    // The library may track this transaction twice: here, and through its patches of the database client (`watched`). If so, those patches
+    // report the transaction's end, because only they see whether the database has really committed.
     if (watched !== undefined) {
       watched.transaction = attempt.transaction;
       attempt.rawLevels = watched.rawLevels;
@@ -107,7 +107,8 @@ export function runObserved(
  * On MariaDB and MySQL, wraps a `tx` so that the library can check its reads. A transaction there may read from a snapshot taken before a
  * lock was acquired, and so miss the previous holder's writes. The wrapper doesn't queue queries.
  *
- * @param attempt - returns the library's state of the transaction. That state changes if the adapter retries the callback.
+ * @param attempt - returns the library's record of the transaction. It is a function, because each retry of the transaction gets a new
+ *   record.
  */
 function guardReads(record: HostRecord, tx: unknown, attempt: () => LayerLink | undefined): unknown {
   if (tx === undefined || record.layer?.traits?.isMysql !== true) return undefined;
@@ -139,7 +140,7 @@ export function runWithTransaction<T>(
   if (transaction.isEnding) return transaction.decided().then(() => host.withTransaction<T>(...request));
   if (transaction.refusesWrites()) return Promise.reject(transaction.refusal());
   // A `@Transactional()` with the propagation REQUIRED normally just joins the open transaction. Inside a call with `transaction: true`, it
-  // gets a savepoint instead. So its writes are still undone if it throws, as they would be if the lock had begun no transaction.
+  // gets a savepoint instead. So if it throws, its writes are still undone, as they would be in a transaction of its own.
   const isJoining = propagation === 'REQUIRED' && transaction.frame?.joinsAllQueries !== true;
   if (isJoining || !record.isFenced) return natively();
   const work = request.findLast((each) => typeof each === 'function') as () => Promise<T>;
@@ -151,23 +152,24 @@ export function runWithTransaction<T>(
   if (link.begunBy === 'lock' && optionsIn(request)?.timeout !== undefined) record.warnOnce(IGNORED_TIMEOUT);
   const canNest = link.isRouted && typeof adapterOf(host).wrapWithNestedTransaction === 'function';
   const tx = runAsInternal((): Handle => record.host.tx);
-  // Knex delays a new savepoint while the application has one open from `await tx.transaction()`. That deadlocks if the application awaits
-  // this method before it ends its own savepoint. In that case, the library creates the savepoint without Knex.
+  // If the application has a savepoint open from `await tx.transaction()`, Knex makes any new savepoint wait for it. That would deadlock if
+  // the application awaits this `@Transactional()` method first. So the library then creates the savepoint without Knex.
   const wouldWait = transaction.isUnderLock && hasUntrackedSavepoint(tx);
   if (propagation === 'REQUIRED' || !canNest || wouldWait)
     return transaction.inSavepoint(() => host.cls.run({ ifNested: 'inherit' }, work), natively);
   const options = request.slice(0, request.indexOf(work));
   return link.rootGate.nested({
     tx,
-    // Lets the adapter create the savepoint. No `tx` is passed in or out, because the adapter reads and sets `txHost.tx` itself.
+    // Lets the ORM adapter of `@nestjs-cls/transactional` create the savepoint. No `tx` is passed in or out, because that adapter reads and
+    // sets `txHost.tx` itself.
     begin: (_tx, callback) =>
       native(...options, () => {
         record.transactions.set(record.host.tx, transaction);
         return callback(undefined as never);
       }),
     work: (_inner, gate) => {
-      // Prisma's adapter creates no new `tx` for a savepoint. So the library makes a proxy of the outer `tx` for `txHost.tx` to return,
-      // which lets it tell the savepoint's queries from the others.
+      // With Prisma, `txHost.tx` would be the same object inside and outside a savepoint. So inside, it returns a new proxy of that `tx`,
+      // which lets the library tell the savepoint's queries from the others.
       if (record.routesCopy)
         record.nestedTxs.set(transaction.level, record.layer?.route?.(link.rootHandle, gate));
       return work();
@@ -186,14 +188,14 @@ function optionsIn(request: readonly unknown[]): Parameters<Begin>[0] | null {
 }
 
 /**
- * Throws if a `@Transactional()` inside a locked call requests a stricter isolation level than the call's transaction has. Without the
- * lock, it would have been a transaction with that level. Now it is a savepoint, whose level the adapters ignore.
+ * Throws if a `@Transactional()` method inside a locked call requests a stricter isolation level than the call's transaction has. The
+ * library runs such a method in a savepoint, where the requested level would be silently ignored.
  */
 function checkIsolation(host: TransactionHost, link: LayerLink, request: readonly unknown[]): void {
   const given = optionsIn(request);
   const byDefault = adapterOf(host).defaultTxOptions?.['isolationLevel'];
-  // Normally, the enclosing transaction has the adapter's default isolation level. On MySQL and MariaDB it doesn't if a locked call has
-  // begun it, because the library then chooses the level.
+  // Whether the enclosing transaction ignores the default isolation level from `defaultTxOptions`. It does if a locked call has begun it on
+  // MySQL or MariaDB, because there the library chooses the level.
   const isOverridden = link.begunBy === 'lock' && link.lockedFamily === 'mysql';
   const isDefaultWanted = /serializable/i.test(JSON.stringify(byDefault ?? ''));
   refuseStricterIsolation(

@@ -112,18 +112,18 @@ function nest(tx: Drizzle, self: Drizzle, work: Work, ...more: unknown[]): Promi
 }
 
 /**
- * Carries the application's changes over from one Drizzle `tx` or session to another. The application may query through a modified copy of
- * a `tx`, while the library sends that query through another `tx`, such as that of the newest savepoint.
+ * Applies the application's changes of a Drizzle `tx` or session to another one. The application may query through its own modified copy of
+ * a `tx`. The library may send that query through another `tx`, such as a savepoint's, and the modifications must not get lost.
  *
  * @param copy - the application's modified copy of `original`
- * @param chosen - the object through which the library sends the query
+ * @param chosen - the `tx` or session through which the library sends the query
  * @returns `chosen`, or a view of it with the properties in which `copy` differs from `original`.
  */
 function withChangesOf<T extends object>(copy: T | undefined, original: T, chosen: T): T {
   if (copy === undefined || copy === original) return chosen;
   const changes: Partial<T> = {};
-  // Collects the properties that the application has changed on its copy. `client` is left out, because it is the connection, and the query
-  // must run on the connection of `chosen`.
+  // Collects the properties that the application has changed on its copy. `client` is left out: it is the database connection, and the
+  // query must run on the connection that the library has picked.
   for (const name in copy)
     if (name !== 'client' && typeof copy[name] !== 'function' && copy[name] !== original[name])
       changes[name] = copy[name];
@@ -134,7 +134,7 @@ function callNative(session: Session, name: string, ...args: unknown[]): unknown
   return ((session[NATIVE] ?? session)[name] as Method).apply(session, args);
 }
 
-/** Wraps the session and the `transaction()` of this one transaction or savepoint. */
+/** Wraps the `tx` of one transaction or savepoint, so that the library can delay or reject its queries and nested savepoints. */
 function routeDrizzle(tx: Drizzle, client: Drizzle, gate: QueryGate<Drizzle>): Drizzle {
   const { session } = tx;
   const has = (name: string): boolean => typeof session[name] === 'function';

@@ -65,8 +65,8 @@ async function beginOnPg<T>(
   try {
     return await beginOn(view)((tx) => {
       seen.hasBegun = true;
-      // Fails if Drizzle has not taken a separate connection for the transaction. That happens if Drizzle mistakes the pool for a single
-      // connection, because it recognizes pools by their class.
+      // Rejects if the transaction has no connection of its own. Drizzle recognizes a pool by its class, and treats a pool of an unknown
+      // class as a single connection.
       if (tx.session === view) return Promise.reject(missingPoolError());
       // Normally, the proxy of the pool above has seen the transaction's connection, and listens for its errors. A tracing library can
       // bypass that proxy by binding `transaction` to the original session. The connection is then taken from the `tx`.
@@ -74,8 +74,8 @@ async function beginOnPg<T>(
       return work(tx);
     }, config);
   } finally {
-    // After a failed BEGIN, releases the connection as broken. Errors are ignored: Drizzle 1.0.0-rc.6 has released it already, so `release`
-    // throws, and an application's wrapper of `release` may reject.
+    // If the BEGIN has failed, Drizzle may never release the connection, so it is released here, as broken. An error of `release` is
+    // ignored: Drizzle 1.0.0-rc.6 has released the connection already, and an application's wrapper of `release` may reject.
     if (seen.hasBegun === undefined) Promise.try(() => seen.client?.release(true)).catch(ignore);
     seen.client?.off?.('error', ignore);
   }
@@ -118,11 +118,11 @@ function guardHandOver(client: PgClient): void {
 }
 
 /**
- * Begins a transaction on postgres.js, and keeps that driver from crashing if the connection closes meanwhile. The driver would crash on
- * the ROLLBACK that it sends when the callback ends. So once the connection has closed, the callback's promise never settles. The caller
- * still gets an error, because the driver rejects as soon as the connection closes.
+ * Begins a transaction on postgres.js, and keeps that driver from crashing if the connection closes meanwhile. The driver sends a ROLLBACK
+ * when the callback ends, and crashes if the connection is closed by then. So in that case, the callback is made to hang. The caller still
+ * gets an error, because the driver rejects as soon as the connection closes.
  *
- * The class `Ending` does the same for most transactions, but not for the read-only ones in which late reads run after a rollback.
+ * Only the library's read-only transactions rely on this. The class `Ending` protects the others in the same way.
  */
 function beginOnPostgresJs<T>(begin: Begin, work: Work<T>, config?: Config): Promise<T> {
   let isClosed = false;

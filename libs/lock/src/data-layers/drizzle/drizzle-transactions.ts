@@ -17,7 +17,7 @@ import {
 } from './private-members.js';
 
 /**
- * The `tx` of `onBegin`, unless you give that parameter the type of your own client.
+ * The default type of the `tx` that the `onBegin` callback gets. For the full API, declare that parameter with the type of your own client.
  *
  * @publicApi
  */

@@ -114,8 +114,8 @@ export function guardDrizzle(client: object): object | undefined {
   for (const method of SEND_METHODS) {
     guardClass(sample, method, (self: Statement) => {
       const origin = self[ORIGIN];
-      // To check a statement, the library may need a query of its own (`ask`), which goes through the pool. That is allowed only outside a
-      // transaction. Inside one, the query could wait for the very connection that the transaction holds.
+      // To check a statement, the library may need to send a query of its own (`ask`) through the pool. `on` is the client for that query.
+      // It is undefined inside a transaction, where the query could wait for ever for the connection that the transaction holds.
       const on = origin && isPool(Object(origin.client) as object) ? roots.get(origin.dialect) : undefined;
       return {
         statement: self.queryString ?? self.query.sql,
@@ -147,8 +147,8 @@ function recordOrigins(ofSessions: object): void {
 function comesFrom(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
   const origin = statement[ORIGIN];
   if (!isPool(pool)) return false;
-  // `origin` is the session that prepared the statement, and is unknown if that happened before the library's patch. The statement's logger
-  // and pool are then compared instead. In Drizzle 1.0, a statement exposes only its logger.
+  // `origin`, the session that prepared the statement, is unknown if the statement is older than the library's patch. The client is then
+  // recognized by its logger and its pool. In Drizzle 1.0, only the logger can be compared, because a statement hides its pool.
   if (origin === undefined)
     return statement.logger === logger && ((statement as Partial<Statement>).client ?? pool) === pool;
   return origin.dialect === dialect && (isPool(origin.client) ? origin.client : pools.get(dialect)) === pool;

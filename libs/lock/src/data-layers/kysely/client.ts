@@ -76,7 +76,7 @@ export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
   readonly isTransaction: boolean;
   getExecutor(): Executor;
   transaction(): object;
-  /** Since 0.28. */
+  /** Begins a transaction without a callback. Kysely has this method since version 0.28. */
   startTransaction?(): object;
 }
 

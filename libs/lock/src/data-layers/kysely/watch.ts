@@ -28,8 +28,8 @@ import {
 } from './client.js';
 
 /**
- * The key of a hidden property on a Kysely query, which says in which transaction the query was sent. Marking the executor instead wouldn't
- * work, because the executor of a `startTransaction()` passes its queries on to another executor.
+ * The key of a hidden property that the library puts on each Kysely query, to record the query's transaction. The property can't be on
+ * Kysely's executor, because after `startTransaction()` one executor passes its queries on to another.
  */
 const OWN = Symbol.for('nestjs-distributed-lock:transaction');
 
@@ -104,8 +104,10 @@ function watchTransactions(client: Kysely): void {
     wrapMethod(ofBuilders, 'execute', (begin, args, self) =>
       transactions.run(begin, args, (tx: object) => trackKysely(tx, levels.get(self))),
     );
-    // Also tracks transactions from `startTransaction()`, although a lock is not kept until their commit. The patch is on a class, so it
-    // sees MikroORM's internal Kysely client too. That client is skipped, because the patches for MikroORM track its transactions.
+    // Also tracks transactions from `startTransaction()`, which have no callback. Unlike the others, they don't keep a lock until their
+    // commit.
+    // This patch is on a class, so it also sees the Kysely client inside MikroORM. `watchedAdapters` filters that client out, because the
+    // patches for MikroORM track its transactions.
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;

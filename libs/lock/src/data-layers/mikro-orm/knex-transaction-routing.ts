@@ -12,9 +12,9 @@ export interface KnexTx extends Knex {
 }
 
 /**
- * Wraps the `tx` of one Knex transaction that MikroORM 6 has begun.
+ * Wraps a Knex transaction that MikroORM 6 has begun, so that the library can delay or reject its queries, savepoints and commit.
  *
- * @param afresh - begins a new transaction. It is used instead of a savepoint that is requested after the commit.
+ * @param afresh - begins a new transaction. It is called if code requests a savepoint after `tx` has been committed.
  */
 export function routeKnexTx(
   tx: KnexTx,
@@ -36,8 +36,8 @@ export function routeKnexTx(
     };
   };
   route(tx, gate);
-  // A whole `commit()` or `rollback()` call waits in the transaction's query queue (`QueryGate`), and then sends its SQL past that queue.
-  // Queueing only the COMMIT statement wouldn't work: once Knex has requested it, Knex rejects the queries that are still waiting.
+  // Below, `commit()` and `rollback()` are made to wait for the transaction's queued queries before Knex's own method is called. Delaying
+  // only the COMMIT statement would be too late: once Knex's `commit()` has been called, Knex rejects the queries that are still waiting.
   const { query } = tx.client;
   // Sends the ROLLBACK, and discards the connection if it times out. That is detected on the statement, because Knex's `rollback()` never
   // rejects.
@@ -63,8 +63,8 @@ export function routeKnexTx(
 /**
  * Returns the `tx` of a savepoint, with a `commit()` and a `rollback()` that end the savepoint through the library.
  *
- * MikroORM calls `commit()` even after the application has called `rollback()`. As in plain Knex, that commit rejects only if `rollback()`
- * was given an error. Under a lock, a second `rollback()` does nothing.
+ * After a `rollback()`, both methods are replaced again, because MikroORM still calls `commit()`. As in plain Knex, that `commit()` rejects
+ * only if `rollback()` was given an error. Under a lock, a second `rollback()` does nothing.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
   return endWith(tx, keep, (error) => {

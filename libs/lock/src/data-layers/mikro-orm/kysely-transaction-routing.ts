@@ -25,9 +25,9 @@ interface Savepoint {
 }
 
 /**
- * Wraps the `tx` of one Kysely transaction that MikroORM 7 has begun.
+ * Wraps a Kysely transaction that MikroORM 7 has begun, so that the library can delay or reject its queries, savepoints and commit.
  *
- * @param afresh - begins a new transaction. It is used instead of a savepoint that is requested after the commit.
+ * @param afresh - begins a new transaction. It is called if code requests a savepoint after `tx` has been committed.
  */
 export function routeKyselyTx(
   tx: Kysely,
@@ -83,13 +83,13 @@ async function nest(
 }
 
 /**
- * Returns the `tx` of a savepoint, whose `releaseSavepoint()` and `rollbackToSavepoint()` go through the library. In Kysely, these methods
- * may also name an enclosing savepoint. Such a call ends this savepoint first, and is then passed on to the enclosing `tx` (`outer`).
+ * Returns the `tx` of a savepoint, with a `releaseSavepoint(name)` and a `rollbackToSavepoint(name)` that end the savepoint through the
+ * library. `name` may also be that of an enclosing savepoint. Then this savepoint is ended first, and the command is passed on to `outer`.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, savepoint: Savepoint): Kysely {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
-  // In SQL, a savepoint still exists after a rollback to it, so the application may release it or roll back to it again. If the transaction
-  // has no lock, Kysely sends those later commands as usual. If it has a lock, a second rollback does nothing.
+  // In SQL, a savepoint still exists after a rollback to it, so the application may still release it, or roll back to it again. Outside a
+  // lock, Kysely sends such a later command as usual. Under a lock, a second rollback does nothing.
   let isRolledBack = false;
   const isLeftToKysely = (): boolean =>
     isRolledBack && handleRegistry.get(tx)?.transaction.isUnderLock === false;
@@ -102,9 +102,9 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
     async (name) => {
       await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
       isRolledBack = true;
-      // If the transaction has no lock, this makes sure that ROLLBACK TO SAVEPOINT was sent, and throws its error. The statement fails if a
-      // deadlock or a raw ROLLBACK has ended the whole transaction. Without that error, MikroORM would go on and report a successful
-      // commit.
+      // Outside a lock, the application must learn if ROLLBACK TO SAVEPOINT fails. So the statement is awaited here, and is sent if that
+      // hasn't happened yet. It fails if a deadlock or a raw ROLLBACK has ended the whole transaction. Without that error, MikroORM would
+      // go on and report a successful commit.
       if (isLeftToKysely()) await (savepoint.rollback ??= rollbackToSavepoint(savepoint.sentName).execute());
       if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
     },

@@ -59,8 +59,8 @@ export function watchLoads(em: EntityManager): void {
    */
   listen(EntityManager.prototype, 'refresh', (_em, entity, options) => recordRefresh(entity, options));
   /**
-   * Records the `fields` that `Reference.load()` and `wrap(entity).init()` request. An entity that was loaded before shows no trace of
-   * them.
+   * Records which `fields` are requested by `Reference.load()` and `wrap(entity).init()`, so that a locked call can repeat the query. If
+   * the entity was already loaded, it may have more fields, so the request can't be read from the entity later.
    */
   listen(Reference.prototype, 'load', (reference: Reference<object>, options) =>
     recordTargetLoad(reference.unwrap(), options),

@@ -37,7 +37,7 @@ interface State {
   __onLoadFired: unknown;
   __pk: unknown;
   __populated: unknown;
-  /** MikroORM 6 flushes a reference only with this flag. */
+  /** Marks the entity as changed. In MikroORM 6, a flush writes the changes of an unloaded reference only if this flag is set. */
   __touched: unknown;
 }
 
@@ -51,8 +51,8 @@ const STATE: readonly (keyof State)[] = [
 const stateOf = (entity: object): State => wrap(entity, true) as unknown as State;
 
 /**
- * Creates a store for one value per entity. The values are kept in MikroORM's state of each entity, so that a call with thousands of
- * entities fills no `WeakMap`.
+ * Creates a map from entities to values, like a `WeakMap`. Each value is kept in MikroORM's internal state of its entity, which is cheaper
+ * than a `WeakMap` when a locked call has thousands of entities.
  */
 export function slotOf<T>(): { get(entity: object): T | undefined; set(entity: object, value: T): void } {
   const key = Symbol('nestjs-distributed-lock');
@@ -181,9 +181,9 @@ export interface Hint {
   /** The name of the relation. It ends with `:ref` if only the keys of the targets are wanted. */
   readonly field: string;
   readonly children?: readonly Hint[];
-  /** Whether `*` has requested everything below the relation. */
+  /** Whether the query has `populate: ['*']`, which also loads all relations nested in this one. */
   readonly all?: boolean;
-  /** Whether MikroORM has added the hint, to apply a filter. */
+  /** True if the application didn't ask to populate this relation, and MikroORM has added it only to apply a filter. */
   readonly filter?: boolean;
   readonly limit?: number;
   readonly offset?: number;
@@ -239,8 +239,8 @@ export function nameOf(meta: EntityMetadata): EntityName<object> {
  */
 export function checkMembers(global: EntityManager): void {
   const em = global.fork();
-  // Checks the names of the private fields that MikroORM keeps per entity. A sample entity wouldn't show them, because most are set only on
-  // use. So they are searched for in the source text of MikroORM's classes. That is skipped if the application is compiled to bytecode.
+  // MikroORM keeps private fields per entity, and most are set only on use, so a sample entity wouldn't show them. Their names are
+  // therefore searched for in the source text of MikroORM's classes. This check is skipped if the application is compiled to bytecode.
   const words = new Set([WrappedEntity, UnitOfWork, EntityFactory].join().match(/\w+/g));
   const builder = sampleBuilder(em);
   const missing = [

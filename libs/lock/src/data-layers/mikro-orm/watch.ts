@@ -27,8 +27,8 @@ export const MIKRO_ORM_WATCH: ClientWatch = {
     if (isFirstPatch(connection, 'guards')) guardStatements(value, connection);
     watchTransactions(value, connection);
   },
-  // For other ORMs, a `tx` among a locked method's arguments shows an open transaction. MikroORM's transactions are found through the
-  // entity manager instead, so no argument counts.
+  // Tells whether an argument of a locked method is an open transaction. With MikroORM the answer is always false, because its transactions
+  // are found through the entity manager.
   isOpenTransaction: () => false,
 };
 
@@ -99,9 +99,8 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       } catch (error) {
         const own = byTx.get(args[0]);
         const ending = own?.hasEndResponse === true ? own.end(false) : undefined;
-        // Waits for the library's cleanup only if the COMMIT itself has failed. The error may also come from a subscriber, after a
-        // successful commit. The caller then calls `rollback()`, which needs the transaction that the cleanup would remove from the entity
-        // manager.
+        // The cleanup (`ending`) is awaited only if the COMMIT itself has failed. If a subscriber has thrown after a successful COMMIT, the
+        // application calls `rollback()` next. That call needs the transaction, which the cleanup would remove from the entity manager.
         if (own?.isCommitted === false) await ending;
         throw error;
       }

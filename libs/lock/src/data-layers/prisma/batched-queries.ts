@@ -17,7 +17,7 @@ interface Repeat extends Handle {
    * Here it is already resolved. It has nothing to do with the library's locks.
    */
   readonly lock: Promise<void>;
-  /** The real transaction or savepoint in which the repeated query runs. Undefined if it runs outside a transaction. */
+  /** The real transaction or savepoint that this fake transaction stands for. Undefined if the query is to run outside a transaction. */
   readonly standsFor: Handle | undefined;
   readonly isJoined: boolean;
 }
@@ -30,8 +30,8 @@ export class BatchedQueries {
    */
   private readonly levels = new WeakMap<PromiseLike<unknown>, Level>();
   /**
-   * The savepoints in which the library has started a query, but for which Prisma has sent no request yet. A savepoint that stays in this
-   * set shows that Prisma has answered the query from its cached earlier result.
+   * Detects whether Prisma has answered a query from its cached earlier result. A savepoint is added when the library starts a query in it,
+   * and is removed when Prisma sends a request. If the savepoint is still here afterwards, the result came from the cache.
    */
   private readonly unused = new WeakSet<Handle>();
 
@@ -52,8 +52,8 @@ export class BatchedQueries {
   }
 
   /**
-   * Remembers in which transaction or savepoint a request runs, so that a later `$transaction([...])` with the same query can tell whether
-   * the result was rolled back. Only transactions with a lock count. Returns `result`.
+   * Remembers in which transaction or savepoint a request runs, if that transaction has a lock. A later `$transaction([...])` with the same
+   * query can then tell whether the result was rolled back. Returns `result`.
    */
   recordResult(handle: Handle | undefined, result: Promise<unknown>): Promise<unknown> {
     const level = levelIn(handle);
@@ -89,8 +89,8 @@ export class BatchedQueries {
    */
   private adopt(query: LazyQuery, first: QueryRun): QueryRuns {
     const runs = new QueryRuns(first);
-    // A query without `requestTransaction` is an application's wrapper. It is left unchanged, because repeating it would make it await
-    // itself.
+    // An object without `requestTransaction` is not Prisma's own query, but a wrapper that the application has put around one. It is not
+    // patched below, because its patched `then` would end up awaiting itself.
     if (query.requestTransaction === undefined) return runs;
     const runAlone = (): QueryRun => {
       const handle = this.joined();

@@ -53,7 +53,8 @@ const starts = new WeakMap<object, (on: Members, batch: Undoable) => Promise<unk
  */
 function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>): Members {
   /**
-   * Wraps a lazy query of Prisma so that it passes the `QueryGate` when it is awaited. Until then, calls such as `.author()` can refine it.
+   * Wraps a Prisma query so that the library can delay or reject it at the moment when it is awaited. Until then, the query can still be
+   * chained, as in `findUnique(…).author()`.
    */
   const lazy = (statement: Statement, operation: (on: Members) => unknown): unknown => {
     const own = operation(tx);
@@ -130,8 +131,8 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
 /**
  * Runs the queries of a `$transaction([...])` one after the other.
  *
- * @param level - the savepoint in which they run, which later tells whether their results were rolled back. Without a savepoint, the
- *   results count as rolled back only if one of the queries fails.
+ * @param level - the savepoint in which the queries run. It later tells whether their results were rolled back. Without a savepoint, the
+ *   results are treated as rolled back only if one of the queries fails.
  */
 async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
   const own = { isUndone: false };
@@ -152,7 +153,8 @@ export function isOperation(value: unknown): value is Members {
 
 /**
  * Returns which tables a Prisma operation, such as `user.update`, reads and writes. The tables of a write are 'unknown', because a nested
- * write can reach related models. A write of a single row counts as a read too, because on MariaDB and MySQL Prisma also selects the row.
+ * write can reach related models. A write of a single row is also reported as a read, because on MariaDB and MySQL Prisma selects the row
+ * too.
  */
 export function effectsOf(model: string, action: string): Effects {
   if (/^(?:find|count|aggregate|groupBy)/.test(action)) return { reads: [model], writes: [] };

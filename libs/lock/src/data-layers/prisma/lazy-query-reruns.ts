@@ -21,9 +21,12 @@ export interface QueryRun {
   readonly level: Undoable | undefined;
 }
 
-/** Remembers the last run of one lazy query, and decides whether an `await` or a `$transaction([...])` must run the query again. */
+/**
+ * Remembers the last run of one Prisma query, and decides whether an `await` or a `$transaction([...])` can reuse that result or must run
+ * the query again.
+ */
 export class QueryRuns {
-  /** The savepoint of the latest `$transaction([...])` that has used the result of the query's last run. */
+  /** The savepoint of the latest `$transaction([...])` that has used this query's current result. Undefined if none has used it. */
   private batch: Undoable | undefined;
 
   private failed: QueryRun | undefined;

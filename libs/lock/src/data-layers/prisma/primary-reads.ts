@@ -11,8 +11,8 @@ import { withQueryCallbacks, type Client } from './private-members.js';
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
-    // Finds the replica extension's query callback among those of all extensions. `$primary()` returns the client as it was before that
-    // extension was added. So if that client has n callbacks, the wanted one has the index n.
+    // Each Prisma extension may have a query callback, and only that of the replica extension must be wrapped. To find its index, this uses
+    // `$primary()`, which returns the client as it was before that extension was added. If that client has two callbacks, the index is 2.
     const before =
       isInsideLock() && self._extensions?.getAllClientExtensions?.()?.$primary?.call(self)._extensions;
     if (!before) return send(...args);

@@ -21,9 +21,11 @@ export class TenantWatch {
   private readonly levelsWithSetting = new WeakSet<Level>();
 
   /**
-   * Prepares a request so that the library learns whether a Prisma extension checks for a transaction, by reading `__internalParams`. Such
-   * an extension may skip setting the tenant. Returns the client and the request to send instead. The answer appears in
-   * `request.internals`.
+   * Detects whether a Prisma extension reads a request's `__internalParams`. An extension does that to see whether the request is in a
+   * transaction, and may then skip setting the tenant.
+   *
+   * Returns the client and the request to send in place of the given ones. Once the extensions have run, `internals.wereRead` of that
+   * request has the answer.
    */
   observe(link: LayerLink, self: Client, request: Request): readonly [Client, Request] {
     if (!this.watches(link)) return [self, request];
@@ -39,8 +41,9 @@ export class TenantWatch {
   }
 
   /**
-   * Rejects a request for which an extension seems to have skipped setting the tenant. Call this after the extensions have run, when the
-   * request has the connection. Send the request only after the returned promise, if any, has resolved.
+   * Rejects a query that would run without its tenant, because a Prisma extension for row-level security seems to have skipped setting the
+   * tenant. Call this after the extensions have run, when the request has the connection. If it returns a promise, await that before
+   * sending the request.
    */
   check(link: LayerLink, request: Request): Promise<void> | undefined {
     // The code below records which statements change a PostgreSQL setting, as a sign that the tenant was set. The library's own statements
@@ -77,8 +80,8 @@ export class TenantWatch {
 const MAY_SET = /set_config|(?:^|;)\s*SET\b/i;
 
 /**
- * Finds a table of the application that has row-level security. Tables without a policy don't count, because hosting providers secure their
- * own tables that way. Tables of extensions such as pg_cron don't count either, although they have policies.
+ * SQL that finds an application table with row-level security. It skips tables without a policy, because hosting providers secure their own
+ * tables that way. It also skips the tables of extensions such as pg_cron, although they have policies.
  */
 const FIND_SECURED_TABLE =
   'SELECT 1 AS found FROM pg_catalog.pg_class c JOIN pg_catalog.pg_policy p ON p.polrelid = c.oid WHERE c.relrowsecurity AND NOT EXISTS ' +

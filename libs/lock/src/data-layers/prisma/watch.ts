@@ -52,8 +52,8 @@ const byHandle = processGlobal('prisma', () => new WeakMap<Handle, ObservedTrans
 export function guardPrisma(client: object): object {
   const root = rootOf(client) as Client;
   guardClass(root, '_executeRequest', ({ _originalClient: self }: Client, [request]: [Request]) => {
-    // Finds the request's transaction, but only an interactive one (`itx`). The requests of a `$transaction([...])` count as having none,
-    // because at this point their transaction has no connection yet.
+    // Finds the request's transaction, if that is an interactive one (`itx`). A request of a `$transaction([...])` is treated as having no
+    // transaction, because at this point that transaction has no connection yet.
     const handle = request.transaction?.kind === 'itx' ? request.transaction : undefined;
     return {
       statement: statementOf(request),

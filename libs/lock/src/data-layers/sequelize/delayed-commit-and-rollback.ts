@@ -7,8 +7,8 @@ import type { Transaction } from './sequelize-context.js';
  * Delays a transaction's `commit()` and `rollback()` until its queued queries have run. Without the delay, both methods set `tx.finished`
  * at once, and Sequelize rejects even the queries that were already waiting.
  *
- * During the delay, the application sees `tx.finished` as set, but the queued queries don't. They see it only if Sequelize itself sets it,
- * as after a deadlock. That keeps the option `retry` from sending such a query again without a transaction.
+ * During the delay, `tx.finished` looks set to the application, but unset to the queued queries. If Sequelize itself sets it, as after a
+ * deadlock, the queries see that too. Otherwise Sequelize's option `retry` would resend them without a transaction.
  */
 export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
   const [commit, rollback] = [tx.commit.bind(tx), tx.rollback.bind(tx)];
@@ -47,8 +47,8 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     return now(commit)();
   };
   /**
-   * Delays only the first `commit()` or `rollback()`. A second call goes to Sequelize's own method, which throws because `tx.finished` is
-   * set. That call leaves the library's async context, in which `finished` may be hidden so that queued queries can still run.
+   * Delays only the first `commit()` or `rollback()`. A second one goes to Sequelize's own method, which throws because `tx.finished` is
+   * set. It is called outside the library's async context (`runAt`), because inside that context `tx.finished` may look unset.
    */
   const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
     (delayed ?? tx.finished) ? runAt(undefined, native) : first();

@@ -41,7 +41,8 @@ export class ClientTransactions implements OrmContext {
     const callback = (tx: Tx, ...others: unknown[]): unknown => {
       // A test's spy may pass any value as the `tx`. Only an object can be tracked.
       if (Object(tx) !== tx) return work(tx, ...others);
-      // An application's wrapper may run the callback again after a conflict. The previous attempt then counts as rolled back.
+      // An application's retry wrapper may run this callback again after a conflict. If so, the previous attempt is recorded as rolled
+      // back.
       void own?.end(false);
       const begun = (own = this.register(tx as object, track(tx)));
       const result = this.watcher.enter(begun, () => work(tx, ...others));
@@ -85,8 +86,8 @@ export class ClientTransactions implements OrmContext {
   }
 
   /**
-   * Finds the transaction that a locked method was given as a `tx` argument. Returns undefined if the async context already shows an
-   * enclosing transaction. The argument may belong to that same transaction, which must not be reported twice.
+   * Returns the transaction of a `tx` among a locked method's arguments, if there is one. Returns undefined if the async context already
+   * shows a transaction, because both may be the same transaction, which must not be reported twice.
    */
   current(args: readonly unknown[]): ObservedTransaction | undefined {
     for (const arg of args) {

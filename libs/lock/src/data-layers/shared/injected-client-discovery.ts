@@ -34,13 +34,16 @@ import {
 } from './client-options.js';
 import type { InjectedLayer } from './injected-client-layer.js';
 
-/** Describes one kind of injected client: Prisma or Drizzle. A **root** is the one object behind a client and all its extended forms. */
+/**
+ * Describes one kind of injected client: Prisma or Drizzle. `Root` is the type of the original client, without extensions such as Prisma's
+ * `$extends()`.
+ */
 export interface ClientKind<Root extends object, Tx extends object> {
   readonly name: string;
   readonly user: DatabaseUser;
   /** Returns the one object behind a client and all its extended forms. Undefined if the value is no real client, such as a mock. */
   rootOf(value: unknown): Root | undefined;
-  /** An extra sentence for the error that is thrown if the provider is not a client of this kind. */
+  /** Advice that is appended to the error message if the user's token names a provider that is not a Prisma or Drizzle client. */
   readonly hint?: string;
   /**
    * The name of a method that every client of this kind has, such as `$transaction`. If it is given, the check at startup rejects other
@@ -79,7 +82,10 @@ export function injectedTransactions<Root extends object, Tx extends object>(
 
 class InjectedTransactions<Root extends object, Tx extends object> extends LockTransactions {
   private readonly providers = new Map<InjectedClient, object>();
-  /** The latest client of each data source, and that client's data layer. In a test, a client of an unsupported database has no layer. */
+  /**
+   * For each data source: its latest client, and the data layer that runs that client's transactions. `layer` is undefined only in a test,
+   * if the client's database is unsupported.
+   */
   private readonly found = new Map<
     string | undefined,
     { readonly root: Root; readonly layer: FencedLayer | undefined }
@@ -139,8 +145,8 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     const root = this.kind.rootOf(client);
     if (root === undefined) return this.refuseUnlessMock(place, provider);
     const known = this.found.get(name);
-    // Reuses the data layer if the provider still has the same client. That is also so if the provider's field now returns a `tx`, as a
-    // getter may inside a transaction.
+    // Reuses the existing data layer unless the provider has a new client. A `tx` is not a new client: inside a transaction, the provider's
+    // getter may return the `tx` in place of the client.
     if (known !== undefined && (known.root === root || handleRegistry.get(root) !== undefined))
       return known.layer;
     const layer = this.wrap(root, client, place);

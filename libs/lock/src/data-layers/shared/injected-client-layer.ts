@@ -72,9 +72,10 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 
   /**
-   * Returns the `tx` in which a query on the injected client must run now, such as that of the enclosing locked call. Undefined if the
-   * query is left alone. Even inside a savepoint, this is the `tx` of the outermost transaction, because the savepoint is looked up when
-   * the query is sent.
+   * Returns the `tx` that a query on the injected client must use right now, such as that of the enclosing locked call. Undefined means
+   * that the query runs as it would without the library.
+   *
+   * Inside a savepoint, this still returns the outermost `tx`. The savepoint is chosen later, when the query is sent.
    */
   protected joined(): Tx | undefined {
     const transaction = levelAround(this.source)?.transaction;
@@ -96,8 +97,8 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   }
 
   /**
-   * Wraps the callback of an application's transaction that the library turns into a savepoint in `outer`. Settings made in the savepoint,
-   * such as a tenant, end with the savepoint, as they would with a separate transaction.
+   * Prepares the callback of a transaction that the application begins inside `outer`, and that therefore runs as a savepoint. Database
+   * settings that the callback makes, such as a tenant, end with the savepoint, as they would with a separate transaction.
    *
    * @throws {LockConfigurationError} the transaction requests a stricter isolation level than `outer` has.
    */
@@ -108,10 +109,10 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   ): (tx: Tx) => Promise<T> {
     const link = linkOf(outer);
     const { defaultIsolation, traits } = this;
-    // `actual` is the isolation level of the enclosing transaction. On MySQL and MariaDB, the client's default doesn't tell it, because a
-    // locked call overrides that default.
-    // `wanted` is the level that the new transaction requests. The client's default counts as a request only if it is SERIALIZABLE, because
-    // REPEATABLE READ is just the usual level of MySQL and MariaDB.
+    // `actual` is the isolation level of the enclosing transaction. It falls back to the client's default, except on MySQL and MariaDB,
+    // where a locked call overrides that default.
+    // `wanted` is the level that the nested transaction requests. It falls back to the client's default only if that is SERIALIZABLE,
+    // because REPEATABLE READ is just the usual level of MySQL and MariaDB.
     const actual = link.isolation ?? (traits.isMysql === true ? undefined : defaultIsolation);
     const wanted = isolation ?? (/serializable/i.test(defaultIsolation ?? '') ? defaultIsolation : undefined);
     // If the requested isolation level came from the client's default, the error names the option that sets it. That is always Prisma's
@@ -127,8 +128,8 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
 }
 
 /**
- * Starts a query that would otherwise wait to be awaited, and returns a stand-in for it. The start is in the next microtask, and the
- * stand-in inherits the builder's methods. So a `.where()` that is chained on at once still takes effect.
+ * Starts a query that would otherwise be sent only when it is awaited. Returns an object that behaves like the query builder, and resolves
+ * to the query's result. The query starts in the next microtask, so a `.where()` that is chained on at once still takes effect.
  */
 function started<Query extends PromiseLike<unknown>>(query: Query): Query {
   const response = Promise.resolve(query);
@@ -141,9 +142,9 @@ function started<Query extends PromiseLike<unknown>>(query: Query): Query {
 }
 
 /**
- * Returns the library's object that sends the SQL of a transaction.
+ * Returns the library's wrapper (`LayerLink`) of a Prisma or Drizzle transaction, through which the library sends SQL in that transaction.
  *
- * @param tx - the client's object for the transaction. It must have been given to the data layer's `route()`.
+ * @param tx - the client's object for the transaction. The library must already have wrapped it with `route()`.
  */
 export function linkOf(tx: object): LayerLink {
   return layerLinkOf(handleRegistry.get(tx)?.transaction);

@@ -177,8 +177,8 @@ export const ROUTED_LAYER_CASES: LayerCases = {
   async 'runs work after the commit outside the transaction'(bench) {
     const later = gate();
     const [late] = await bench.locked(() => [later.passed.then(() => bench.write(1))]);
-    // `late` is a write of the first call that is sent after that call's commit, while a second call runs and then rolls back. Most pools
-    // give both calls the same connection. So if the write wrongly used its old connection, that rollback would undo it.
+    // `late` is a write that the committed call above has left behind. It is sent while the call `next` runs, and `next` then rolls back.
+    // Most pools give both calls the same connection. So if `late` wrongly used its old connection, the rollback would undo the write.
     const next = (): Promise<never> => (later.open(), late.then(() => Promise.reject(FAILURE)));
     await errorOf(bench.locked(next));
     promiseEqual(

@@ -6,7 +6,7 @@ import { outsideLocks } from '../../core/context/outside-locks.js';
 import { rowsOf } from '../../sql/response-rows.js';
 import { outcomeOf, eventually } from '../strategy-contract/assertions.js';
 
-/** Milliseconds after which a case counts as hanging. */
+/** The timeout of a test case, in milliseconds. */
 export const CASE_TIMEOUT_MS = 60_000;
 
 export type CallOptions = Pick<LockRunOptions, 'transaction' | 'waitTime' | 'ttl' | 'holdAtMost'>;
@@ -20,8 +20,8 @@ export abstract class TransactionBench {
   key = '';
   isPostgres = false;
   /**
-   * Whether the transactions write a fencing token. False for `typeormLock()`, whose lock is the transaction itself and needs no such
-   * check.
+   * Whether each transaction writes a fencing token, which keeps a call from committing after it has lost its lock. False for
+   * `typeormLock()`, which locks inside the database transaction, and so needs no such check.
    */
   isFenced = true;
   /** A hook that a test case can set. It is awaited before each lock is released. */

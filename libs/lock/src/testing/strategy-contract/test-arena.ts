@@ -38,7 +38,7 @@ export class Arena {
     this.ttl = subject.ttl ?? DEFAULT_TTL;
   }
 
-  /** All keys that the cases have used. */
+  /** All lock keys that the test cases have used so far. */
   get keys(): readonly string[] {
     return this.usedKeys;
   }

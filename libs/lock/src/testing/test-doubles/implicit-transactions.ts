@@ -21,7 +21,9 @@ import type { CallSpec } from '../../core/call/call-spec.js';
 import { DEFAULT_STRATEGY, type LockStrategyProvider } from '../../core/execution/lock-strategy.provider.js';
 import { lenientOnSqlite, SQLITE_TYPES } from './sqlite-transactions.js';
 
-/** One of the nested transactions in which a call runs during a test. */
+/**
+ * One of the transactions that a test opens around a locked method, to imitate production. A method may need several, one inside another.
+ */
 interface Step {
   readonly transactions: LockTransactions;
   readonly dataSource?: string;
@@ -54,9 +56,9 @@ export class ImplicitTransactions extends LockTransactions {
     super();
     this.configured = app.configured ?? new MissingTransactions();
     for (const [strategy, factory] of Object.entries(app.factories)) {
-      // Reads from the factory which keys the production strategy locks (`resources`), and which transactions it begins. This metadata is
-      // missing if the application wraps the factory in its own function. Those keys then count as the default strategy's, and may run
-      // without their transaction in tests.
+      // Reads from the strategy's factory which keys it locks in production (`resources`), and which transactions it begins. This metadata
+      // is missing if the application wraps the factory in its own function. Tests then assume that the default strategy locks those keys,
+      // and may run their methods without a transaction.
       const { resources = [], transactions } = metadataOf(factory);
       for (const resource of resources) this.claims.set(resource, strategy);
       if (transactions !== undefined) this.byStrategy.set(strategy, transactions({ strategy, get: app.get }));
@@ -72,8 +74,8 @@ export class ImplicitTransactions extends LockTransactions {
   }
 
   /**
-   * Works out which transactions a call would run in with the production strategies, and saves that list. Returns a name by which {@link
-   * run} finds the list. Undefined if `typeormLock()` would begin no transaction for the call.
+   * Lists the transactions that a locked call would get in production, so that the test can imitate them. Saves that list, and returns a
+   * name by which {@link run} finds it. Returns undefined if `typeormLock()` would begin no transaction for the call.
    */
   routeOf({ keys }: CallSpec, options: ResolvedLockOptions): string | undefined {
     // A lock with several holders gets no implicit transaction, because `typeormLock()` doesn't support such locks.

@@ -51,8 +51,8 @@ export class QueryRunnerInterceptor {
       wrap(runner, 'query', (send, sql) => this.use(send, typeof sql === 'string' ? sql : undefined)),
       wrap(runner, 'stream', (send) => this.use(send)),
       wrap(runner, 'connect', (send) => this.use(send)),
-      // Also intercepts the start of a nested TypeORM transaction, at its event. Waiting for its first statement would be too late: by
-      // then, TypeORM has numbered the savepoint, and the transaction already makes the queries of other calls wait.
+      // Also intercepts the start of a nested TypeORM transaction, through the event `BeforeTransactionStart`. Its first SQL statement
+      // would be too late: by then, TypeORM has already numbered the savepoint, and the queries of other locked calls already wait for it.
       wrap(runner.broadcaster, 'broadcast', (send, event) =>
         event === 'BeforeTransactionStart' ? this.use(send) : send(),
       ),

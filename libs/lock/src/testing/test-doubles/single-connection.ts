@@ -26,8 +26,8 @@ export interface OpenLevel {
 const MAX_WAIT_MS = 15_000;
 
 /**
- * How long a call with `isLenient` waits for one other transaction to end, before it runs without a transaction of its own. This is well
- * below the usual timeout of a test.
+ * How long a locked call waits for another transaction on the test's single connection, if the call may also run without a transaction of
+ * its own (`isLenient`). This is well below the usual timeout of a test.
  */
 const MAX_LENIENT_WAIT_MS = 1_000;
 

@@ -51,8 +51,9 @@ const DROPPED_AT_COMMIT =
   /\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(\w+|"[^"]+")[\s(][^;]*?\bON\s+COMMIT\s+DROP\b/gi;
 
 /**
- * How many reads of one call get a savepoint each. After that, the call keeps one savepoint, and with it the connection, until it ends.
- * Savepoints stay until the test ends, and thousands of them would exhaust PostgreSQL's memory for locks.
+ * The most savepoints that one locked call may use for its reads. Until its first write, a call normally gets a new savepoint for each
+ * read. At this limit, it keeps one savepoint, and the test's connection, until it ends. Without a limit, thousands of savepoints could
+ * pile up during a test, and exhaust PostgreSQL's memory for locks.
  */
 const MAX_TURNS = 10;
 
@@ -149,8 +150,8 @@ class Call implements CallInTest {
     this.keepsTurn ||= sql === undefined || !isRead(sql) || LASTING_EFFECT.test(sql);
     for (const [, table] of sql?.matchAll(DROPPED_AT_COMMIT) ?? []) this.temporaryTables.add(table);
     const { begun } = (this.turn ??= this.outside(() => this.takeTurn()));
-    // While TypeORM sends this statement, it uses the query runner again, and those uses come to this `use`. Its internal `connect()` has
-    // no SQL, and passes straight through. A query from a TypeORM subscriber is handled like any other query of the locked call.
+    // While TypeORM sends this statement, it may use the query runner again, and `use` handles that. TypeORM's internal `connect()` has no
+    // SQL, and passes straight through. A query from a TypeORM subscriber is handled like any other query of the locked call.
     const use: CallInTest['use'] = (inner, text) => (text === undefined ? inner() : this.use(inner, text));
     this.usesOfTurn += 1;
     try {
@@ -195,9 +196,10 @@ class Call implements CallInTest {
     const { connection } = this.test;
     const [begun, decision] = [new Latch<void>(), new Latch<boolean>()];
     const hold = async (): Promise<void> => {
-      // Until its first write, a locked call gets a short savepoint for each read. `keepsTurn` makes it keep this one to its end instead.
-      // That is done if the call has used too many savepoints. It is also done if its wait for the connection has timed out, because each
-      // further read would wait again.
+      // Normally, each read before a locked call's first write gets a short savepoint of its own. `keepsTurn` makes the call keep the
+      // current savepoint until the call ends, in two cases:
+      // - The call's wait for the test's connection has timed out. Each further read would have to wait again.
+      // - The call has already used too many savepoints.
       this.keepsTurn ||= !connection.isActive || (this.turns += 1) >= MAX_TURNS;
       begun.set();
       if (!(await decision.promise)) throw new Error('The call has failed.');

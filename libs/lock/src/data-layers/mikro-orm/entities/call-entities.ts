@@ -16,14 +16,13 @@ import { OwnCollections } from './refresh/per-call-collections.js';
 import { EntityRefresh } from './refresh/entity-refresh.js';
 import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 
-/** What the entity tracking of one locked call needs from `SharedEntities`, which tracks all calls of the ORM. */
+/**
+ * The methods of `SharedEntities` that `CallEntities` needs. The former tracks all locked calls of an ORM, and the latter a single call.
+ */
 export interface CallSurroundings {
-  /** Returns the innermost transactional call around the running code, skipping calls that have already succeeded. */
+  /** Returns the innermost call with `transaction: true` that encloses the running code. Calls that have already succeeded are skipped. */
   current(): CallEntities | undefined;
-  /**
-   * Runs work with the tracking of property uses switched off, so that the library's own changes to entities don't count as the
-   * application's.
-   */
+  /** Runs work with change tracking off, so that the library's own changes to entities aren't mistaken for the application's. */
   quietly<T>(work: () => T): T;
 }
 
@@ -55,8 +54,8 @@ export class CallEntities {
    */
   private forbidden: WeakSet<object> | undefined;
   /**
-   * The entity properties that a parallel transaction has changed while this call uses the same entity objects. This call's flushes don't
-   * write those changes, because the other transaction may have locked the rows.
+   * Entity properties that a parallel transaction has changed, on objects that this locked call uses too. The call's flushes leave those
+   * changes out, because the parallel transaction may have locked the rows.
    */
   private readonly ofOthers: SavedProperty[] = [];
   private leftOut: readonly SavedProperty[] = [];
@@ -90,7 +89,10 @@ export class CallEntities {
     return this === other || this.parent?.isInside(other) === true;
   }
 
-  /** Returns the call that must not change this entity: this call or an enclosing one. Undefined if the entity may be changed. */
+  /**
+   * Checks whether the running locked call, or one that encloses it, is forbidden to change this entity, for example because the entity may
+   * be outdated. Returns that call, or undefined if the entity may be changed.
+   */
   guardOf(entity: object): CallEntities | undefined {
     return this.state !== 'kept' && this.forbidden?.has(entity) === true
       ? this
@@ -98,7 +100,8 @@ export class CallEntities {
   }
 
   /**
-   * Forks the entity manager for the call, and saves the state of the shared entities for a rollback.
+   * Forks the entity manager for the locked method, and saves the state of the entities that the method shares with its caller, so that a
+   * rollback can restore them.
    *
    * @param entities - all entities of the caller's entity manager
    * @param strangers - the entities among the method's arguments that the caller's entity manager doesn't have
@@ -117,8 +120,8 @@ export class CallEntities {
     if (!isShared) this.checkedRows = new CheckedRows(entities);
     this.forbid(isShared ? strangers : [...entities.filter((entity) => !isNew(entity)), ...strangers]);
     for (const entity of this.saved.keys()) {
-      // An entity loads relations and removes orphans through its own entity manager. But the caller and the locked call share this entity,
-      // and have different entity managers. So the entity gets a fork with `useContext`, which forwards to that of the running code.
+      // An entity uses its own entity manager to load relations and remove orphans. But this entity is shared by the locked method and its
+      // caller, which have different entity managers. So the entity gets a fork with `useContext`, which forwards to the right one.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
   }
@@ -128,7 +131,8 @@ export class CallEntities {
   }
 
   /**
-   * Updates the shared entities with what other writers have stored. It runs after the fencing token is written, just before the method.
+   * Refreshes the entities that were loaded before the lock, so that the locked method sees what other writers have stored since. It runs
+   * inside the transaction, after the fencing token is written and just before the method.
    */
   async beforeMethod(): Promise<void> {
     if (this.saved.size === 0) return;
@@ -186,7 +190,7 @@ export class CallEntities {
   }
 
   /**
-   * Records a change that parallel code outside the call has made to a property, so that the change survives the call's rollback.
+   * Records that parallel code has changed a property while this locked call runs, so that the call's rollback doesn't undo that change.
    *
    * @param before - the property as it was before the change
    */
@@ -252,9 +256,9 @@ export class CallEntities {
     if (!this.isRunningHere) return;
     this.isFlushing = false;
     this.around.quietly(() => (this.leaveOut([]), this.refresh?.outdated.accept()));
-    // Records the flushed changes, to pass them on to the caller's entity manager after the commit. A flush of a nested call's entity
-    // manager is skipped, because its changes count only if the nested call succeeds. A flush of `this.em` always counts, even if a nested
-    // call triggers it before beginning.
+    // Records the flushed changes, so that the locked method's caller gets them after the commit. Flushes of a nested locked call's entity
+    // manager are skipped, because that call may still be rolled back. A flush of `this.em` is always recorded, even if a nested call has
+    // triggered it.
     if (em === this.em || this.around.current() === this)
       for (const changeSet of uow.getChangeSets()) this.handOver?.recordChange(changeSet);
   }
@@ -264,8 +268,9 @@ export class CallEntities {
   }
 
   /**
-   * Prepares the commit, after the last flush. It puts back the caller's collections that were swapped out while the locked method ran, and
-   * refreshes them. Then it checks that the commit loses no change to an entity.
+   * Runs between the locked call's last flush and its commit, and checks that the commit loses no change to an entity.
+   *
+   * Before that, it restores and refreshes any collections that `OwnCollections` has temporarily replaced for the locked method.
    *
    * @throws {LockConfigurationError} the commit would lose a change.
    */
@@ -280,14 +285,17 @@ export class CallEntities {
     if (this.refusal !== undefined) throw this.refusal;
   }
 
-  /** Passes the call's entities to the caller's entity manager. It runs after the commit, or after the release of the call's savepoint. */
+  /**
+   * Passes the entities that the locked method has loaded or created to its caller's entity manager. It runs once the method's writes are
+   * kept: after the commit, or after the release of the method's savepoint.
+   */
   keep(whenFree: WhenFree): void {
     const { caller, refresh, handOver, parent } = this;
     refresh?.end();
     for (const [entity, { state }] of this.saved) setManager(entity, state.manager ?? caller);
-    // The locked call has already handled the orphans that the caller had scheduled for removal: it has deleted them, or given them a new
-    // owner. So the caller must not delete them at its next flush. They may be in the remove stack too, where `computeChangeSets()` puts
-    // them.
+    // The locked method's caller may have scheduled orphans for removal. The method's flush has already deleted them, or given them a new
+    // owner, so the caller's next flush must not delete them. Both stacks are cleared of them, because `computeChangeSets()` also puts
+    // orphans into the remove stack.
     const unit = caller.getUnitOfWork(false);
     for (const stack of [unit.getOrphanRemoveStack(), unit.getRemoveStack()])
       for (const entity of this.orphans) stack.delete(entity);
@@ -303,8 +311,9 @@ export class CallEntities {
     this.ownCollections?.putBack();
     for (const entity of this.insertedRefs.flatMap((ref) => ref.deref() ?? [])) {
       this.inserted.get(entity)?.restore();
-      // The insert of this entity was rolled back, but the caller may persist the entity again. So it moves to the caller's entity manager.
-      // Otherwise its orphans would be scheduled for removal in the call's entity manager, which never flushes again.
+      // The insert of this entity was rolled back, but the application may persist the entity again. So the entity is attached to the
+      // entity manager of the locked method's caller. In the method's own entity manager, which never flushes again, the entity's orphans
+      // would never be removed.
       if (managerOf(entity) && !this.caller.global) setManager(entity, this.caller);
     }
     for (const [entity, saved] of this.saved) {

@@ -30,11 +30,12 @@ export function isSameValue(
     );
   const { customType, embeddable, targetMeta, columnTypes: [type = ''] = [] } = column;
   if (embeddable === undefined && targetMeta !== undefined) {
-    // If only one of the foreign keys is a `Date`, both are compared as dates, because a driver returns such a key as text.
+    // The column is a foreign key. If one value is a `Date` and the other is not, both are compared as dates, because a driver may return a
+    // date key as text.
     if (types.isDate(ours) !== types.isDate(theirs))
       return +new Date(ours as string) === +new Date(theirs as string);
-    // A key with a custom type may need converting first, because MikroORM 6 leaves it unconverted when it sets the other side of a
-    // relation.
+    // Converts `ours`, the entity's foreign key, to its database form if the key has a custom type and is still an object. MikroORM 6 skips
+    // that conversion when it fills in the other side of a relation.
     const isConverted =
       typeof ours !== 'object' || Array.isArray(ours) || ArrayBuffer.isView(ours) || types.isDate(ours);
     return (
@@ -50,7 +51,8 @@ export function isSameValue(
   try {
     return customType !== undefined && isSameByType(customType, ours, theirs, platform);
   } catch {
-    // The values count as different if the custom type throws. A type that converts in SQL may be unable to read the value that it sends.
+    // The column's custom type has thrown, so the two values are treated as different. That can happen with a type that converts its values
+    // in SQL, because it may be unable to parse the format that it sends.
     return false;
   }
 }
@@ -154,6 +156,6 @@ function isSameByType(
   const [one, other] = [ours, theirs].map((value) => type.convertToJSValue(value, platform));
   const sent = (value: unknown): string => textOf(type.convertToDatabaseValue(value, platform));
   if (sent(one) === sent(one)) return sent(one) === sent(other);
-  // Values that serialize to `{}` count as different, because objects with only #private fields are always deep-equal.
+  // Values that serialize to `{}` are treated as different, because objects with only #private fields are always deep-equal.
   return isDeepStrictEqual(one, other) && textOf(one) === textOf(other) && textOf(one) !== '{}';
 }

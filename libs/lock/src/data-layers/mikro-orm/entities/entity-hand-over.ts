@@ -32,15 +32,15 @@ export type WhenFree = (entities: readonly object[], work: () => void) => void;
 
 export class HandOver {
   /**
-   * The entities that the call has deleted, each with the key of its row. The key is saved, because an orphan whose primary key contains
-   * its owner has no key after the flush.
+   * The entities that the locked call has deleted, each with an identifier of its row. The identifier is saved early, because a removed
+   * orphan loses its primary key in the flush if that key contains the orphan's owner.
    */
   private readonly deleted = new Map<object, unknown>();
   /** The properties that the call has updated, per entity. */
   private readonly updated = new WeakMap<object, Set<string>>();
   /**
-   * The entities that the locked call has updated, and whose rows the caller has loaded too. They are remembered here for the merge after
-   * the commit, because the method may clear its identity map.
+   * The entities that the locked method has updated, if its caller has loaded the same rows. After the commit, their values are copied to
+   * the caller's entities. They are kept here because the method may clear its identity map.
    */
   private readonly known = new Set<object>();
   private rows: ReadonlyMap<unknown, object> | undefined;
@@ -74,8 +74,8 @@ export class HandOver {
   }
 
   /**
-   * The entities to pass on to the caller: those that the locked call has loaded or inserted, and that are not in the caller's identity
-   * map.
+   * The entities that the locked method has loaded or inserted, and that the code which called the method doesn't have in its identity map
+   * yet. That code gets them after the commit.
    */
   private get entities(): readonly object[] {
     const ofCaller = new Set(entitiesOf(this.caller));
@@ -87,9 +87,10 @@ export class HandOver {
   }
 
   /**
-   * Checks that the caller and the call have not changed the same property in two objects of one row.
+   * A locked method and its caller may each have their own entity instance for the same row. This checks that they have not both changed
+   * the same property.
    *
-   * @throws {LockConfigurationError} the caller's next flush would overwrite what the call has written.
+   * @throws {LockConfigurationError} the caller's next flush would overwrite what the method has written.
    */
   check(): void {
     const updated = [...this.known, ...entitiesOf(this.em)].filter(
@@ -111,9 +112,10 @@ export class HandOver {
   }
 
   /**
-   * Merges the call's entities into the caller's entity manager, and removes those that the call has deleted.
+   * Merges the entities that the locked method has loaded or created into its caller's entity manager. Entities that the method has deleted
+   * are removed from there.
    *
-   * @param gone - the caller's entities whose rows were deleted before the lock
+   * @param gone - the caller's entities whose rows another writer had deleted before the lock was taken
    */
   run(gone: Iterable<object>, whenFree: WhenFree): void {
     const { caller, entities } = this;
@@ -121,13 +123,13 @@ export class HandOver {
     const unit = caller.getUnitOfWork(false);
     const [ours, theirs] = [byRowKey(entities), byRowKey(this.deleted.size === 0 ? [] : entitiesOf(caller))];
     for (const entity of gone) if (ours.has(rowKeyOf(entity))) unit.getIdentityMap().delete(entity);
-    // Lists the entities that the locked call has deleted. An entity that MikroORM manages again doesn't count, because it was inserted
-    // again, or its deletion was rolled back.
+    // Lists the entities that the locked call has deleted. An entity is left out if MikroORM manages it again, which means that it was
+    // inserted again, or that its deletion was rolled back.
     const deleted = [...this.deleted].filter(([entity]) => !isManaged(entity));
     for (const stack of [unit.getPersistStack(), unit.getRemoveStack()])
       for (const [entity] of deleted) stack.delete(entity);
-    // Finds the caller's entities for the deleted rows, to drop them from its identity map. An entity that the locked call still manages is
-    // spared: the call has inserted it as a replacement with the same primary key.
+    // The locked method has deleted rows, so the entities for those rows are dropped from its caller's identity map. An entity is spared if
+    // the method has inserted it as a replacement, with the same primary key as a deleted row.
     const stillManaged = new Set(deleted.length === 0 ? [] : entitiesOf(this.em).filter(isManaged));
     const ownDeleted = deleted
       .flatMap(([entity, row]) => theirs.get(entity) ?? theirs.get(row) ?? [])
@@ -147,8 +149,8 @@ export class HandOver {
       }
       for (const twin of twins) {
         const own = merge.ownOf(twin);
-        // Copies the values of the call's entity (`twin`) into the caller's entity for the same row (`own`). This may run late, after
-        // waiting for another locked call that uses `own`. Properties whose stored value has changed during that wait are skipped, because
+        // Copies the values from the locked method's entity (`twin`) into its caller's entity for the same row (`own`). This code may have
+        // waited for another locked call that was using `own`. Properties that were stored during that wait are not overwritten, because
         // they may be newer.
         if (isLoaded(twin))
           this.takeValues(
@@ -177,8 +179,8 @@ export class HandOver {
     const news = merge.newsOf(own, twin).filter(({ name }) => !newer.includes(name));
     const isVersion = ({ name }: EntityProperty): boolean => versionsOf(own).includes(name);
     const isOvertaken = news.some((each) => !isVersion(each) && updated?.has(each.name) !== true);
-    // If another writer may have changed the row since the caller loaded it, the caller's entity keeps its old version number. The caller's
-    // next flush then fails its optimistic lock, instead of overwriting that writer's change.
+    // Another writer may have changed the row since `own` was loaded. If so, `own` keeps its old version number. Its next update then fails
+    // the optimistic lock, instead of overwriting that writer's change.
     const keepsVersion =
       isLoaded(own) && (updated === undefined || (isOvertaken && merge.changesOf(own).length > 0));
     const taken = keepsVersion ? news.filter((each) => !isVersion(each)) : news;

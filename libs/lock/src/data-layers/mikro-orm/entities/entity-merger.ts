@@ -36,8 +36,8 @@ import {
 } from './entity-state.js';
 
 /**
- * Merges values into the entities of one entity manager. An **own** entity is the object that the entity manager has for a row. A **twin**
- * is another object of that row.
+ * Merges newly loaded values into the entities of one entity manager. In this class, `own` is the instance that the entity manager has for
+ * a row, and `twin` is another instance for the same row.
  */
 export class EntityMerger {
   private known: Map<unknown, object> | undefined;
@@ -75,7 +75,7 @@ export class EntityMerger {
     return adopted;
   }
 
-  /** Makes the relations of an entity refer to the entity manager's own objects, instead of other objects of the same rows. */
+  /** Makes an entity's relations point at the instances that this entity manager has, instead of duplicate instances of the same rows. */
   relate(entity: object): void {
     const ownOf = (each: object): object => this.ownOf(each);
     for (const property of propertiesOf(entity)) {
@@ -114,8 +114,8 @@ export class EntityMerger {
   }
 
   /**
-   * Compares two entity instances for the same row. Returns the properties whose value in the newly loaded `twin` differs from what `own`
-   * last read from the database. Collections are left out.
+   * Returns the properties that have changed in the database since the entity `own` was loaded. `twin` is a newly loaded instance of the
+   * same row. Collections are left out.
    */
   newsOf(own: object, twin: object): readonly EntityProperty[] {
     const [meta, loaded] = [metaOf(twin), loadedNamesOf(twin)];
@@ -157,8 +157,8 @@ export class EntityMerger {
       else writeProperty(own, property, theirs);
       setStored(own, property, storedValuesOf(twin));
       for (const key of keysOf(property)) if (loadedNamesOf(twin).has(key)) loadedNamesOf(own).add(key);
-      // In a one-to-one relation, the target may still point back at `twin`, the duplicate instance. This points it at the managed one,
-      // `own`.
+      // In a one-to-one relation, `target` may still point back at `twin`, a duplicate instance of this entity. `relate` makes it point at
+      // `own`, the instance that the entity manager has.
       if (target !== undefined && !isLoaded(target)) this.relate(target);
     }
   }
@@ -167,7 +167,7 @@ export class EntityMerger {
    * Gives a collection the items that the database has, and keeps the additions and removals that are not flushed yet.
    *
    * @param stored - the items that the database has, as this entity manager's own objects
-   * @param isOrdered - whether the order of `stored` counts. Otherwise the collection keeps its order, and new items come last.
+   * @param isOrdered - if true, the collection takes the order of `stored`. Otherwise it keeps its order, and new items come last.
    */
   takeItems(collection: Collection<object>, stored: readonly object[], isOrdered = false): void {
     const { mappedBy, kind } = collection.property;
@@ -178,8 +178,8 @@ export class EntityMerger {
     const [items, before, after] = [collection.getItems(false), snapshot, stored].map(
       (each) => new Set(each),
     );
-    // Whether an item's addition or removal is not flushed yet. For one-to-many, the item's own relation tells, because MikroORM doesn't
-    // keep the snapshot of such a collection up to date.
+    // Whether an item was added or removed without a flush yet. Normally, the collection's snapshot shows that. For one-to-many, MikroORM
+    // doesn't keep the snapshot up to date, so the item's many-to-one property is checked instead.
     const isChanged = (item: object): boolean =>
       this.isRemoved(item) ||
       (String(kind) === '1:m' ? this.isMoved(item, mappedBy) : items.has(item) !== before.has(item));
@@ -222,7 +222,7 @@ function carryOver(
 
 /** Turns the reference `own` into a loaded entity, with the class and the snapshot of `twin`. The values are copied afterwards. */
 function load(own: object, twin: object): void {
-  // The class is corrected, because a reference may have been created with the base class of its entity.
+  // Gives `own` the class of the loaded `twin`. With entity inheritance, MikroORM may have created the reference `own` with the base class.
   Object.setPrototypeOf(own, Object.getPrototypeOf(twin) as object);
   setLoaded(own, { ...storedValuesOf(twin), ...storedValuesOf(own) });
   for (const key of loadedNamesOf(twin)) loadedNamesOf(own).add(key);
@@ -232,7 +232,7 @@ function load(own: object, twin: object): void {
     if (isCollection(theirs)) newCollection(own, property);
     else if (isUnloadedRef(theirs)) writeProperty(own, property, scalarRefOf(own, property.name));
   }
-  // Copies the unmapped properties that hooks have added to the loaded object.
+  // A hook such as `onLoad` may have added properties to `twin` that are not in the entity's mapping. Those are copied to `own` too.
   const known = metaOf(own).properties;
   for (const key of Object.keys(twin))
     if (!(key in known || key in own)) Reflect.set(own, key, Reflect.get(twin, key));

@@ -31,7 +31,8 @@ export class SavedEntity {
   }
 
   /**
-   * Updates the saved state with a change that code outside the locked call has made, so that `restore()` keeps that change.
+   * This object holds an entity's state for a rollback. This method adds a change that code outside the locked call has made, so that the
+   * rollback keeps that change.
    *
    * @param before - the property as it was before the change
    */
@@ -47,8 +48,8 @@ export class SavedEntity {
   }
 
   restore(): void {
-    // MikroORM's internal state is restored twice. The properties need its snapshot first, and their setters then mark the entity as
-    // changed.
+    // MikroORM's internal state is restored both before and after the properties. Before, because restoring a property needs the old
+    // snapshot. After, because the properties' setters mark the entity as changed.
     this.state.restore();
     for (const property of this.properties) property.restore();
     this.state.restore();
@@ -63,7 +64,7 @@ export class SavedProperty {
   /** The saved contents of the value and of the objects inside it, such as JSON, so that changes in place can be undone. */
   private contents: Contents | undefined;
   private readonly members: SavedMembers | undefined;
-  /** Whether the property was not loaded when it was saved. */
+  /** True if the property was still unloaded when this copy of it was made. */
   readonly isEmpty: boolean;
 
   constructor(
@@ -91,7 +92,7 @@ export class SavedProperty {
     return [...(this.contents ?? [])].some(([object, content]) => !isSameList(content, contentOf(object)));
   }
 
-  /** Whether the value is an object that code can change in place, and the entity has another value now. */
+  /** Whether the saved value is a mutable object, such as JSON, that has since been replaced with another value in the entity. */
   get isReplacedObject(): boolean {
     return this.contents !== undefined && this.value !== Reflect.get(this.entity, this.property.name);
   }
@@ -186,8 +187,8 @@ class SavedMembers {
   restore(property: EntityProperty): void {
     let { collection } = this;
     const isOverwritten = this.snapshot === undefined;
-    // The collection may have been unloaded when it was saved, or overwritten without being loaded. MikroORM can't put an existing
-    // collection back into either state, so the entity then gets a new collection.
+    // Gives the entity a new collection if the existing one can't be reset. MikroORM can't return a collection to two states: "not loaded",
+    // and "overwritten with `set()` without being loaded".
     if (isOverwritten ? this.wasSynced : this.isLoaded !== collection.isInitialized()) {
       collection = newCollection(collection.owner, property);
       if (isOverwritten) collection.set([]);

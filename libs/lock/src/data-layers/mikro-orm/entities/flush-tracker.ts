@@ -7,7 +7,10 @@ import type { UnitOfWork } from '@mikro-orm/core';
 const committing = new WeakSet<UnitOfWork>();
 const heldBack = new WeakSet<UnitOfWork>();
 
-/** Runs the `commit()` of a unit of work, and tracks the unit meanwhile. A second `commit()` only joins the queue of the first. */
+/**
+ * Runs a flush (`commit()` of the unit of work), and marks the unit as flushing until it ends. A second flush meanwhile needs no mark of
+ * its own, because MikroORM queues it into the first.
+ */
 export function trackCommit<T>(unit: UnitOfWork, commit: () => Promise<T>): Promise<T> {
   if (committing.has(unit)) return commit();
   committing.add(unit);

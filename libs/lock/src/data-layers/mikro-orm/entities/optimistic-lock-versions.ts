@@ -35,8 +35,8 @@ export function hasCheckedVersion(entity: object): boolean {
 }
 
 /**
- * Remembers a row's current version if it differs from the entity's. An entity keeps a version that the application has checked with
- * `lockVersion`, so later checks need this record to see the conflict.
+ * Remembers a row's current version if the entity has an older one. A locked call doesn't refresh a version that the application has
+ * checked with `lockVersion`. So without this record, a later `lockVersion` check would miss the conflict.
  *
  * @param twin - another instance of the entity, which the locked call has just read from the database
  */
@@ -46,10 +46,10 @@ export function recordNewerVersion(entity: object, twin: object): void {
 }
 
 /**
- * Runs before MikroORM checks a `lockVersion`, and returns a function that records the check once it has passed.
+ * Runs before MikroORM's optimistic check of a `lockVersion`. Returns a function to call once that check has passed, which records it.
  *
- * After an earlier check, the entity may have kept an old version although a locked call has found a newer one in the row. Inside a lock,
- * `lockVersion` is then compared with that newer version.
+ * A locked call doesn't refresh a version that was checked earlier, so the entity's version may be older than the row's. Inside a lock,
+ * `lockVersion` is therefore compared with the row's newer version, if one is known.
  */
 export function recordVersionCheck(
   entity: object,
@@ -66,8 +66,10 @@ export function recordVersionCheck(
 }
 
 /**
- * Carries the caller's optimistic lock checks (`lockVersion`) into a locked call that doesn't share the caller's entities, but loads the
- * rows again. Entities of the global entity manager are ignored, because another request may have checked them.
+ * Keeps optimistic locking working for a locked method that starts with an empty identity map. Its caller may have checked a row's version
+ * with `lockVersion`. If the method loads that row again and updates it, the row must still have that version.
+ *
+ * Entities of the global entity manager are ignored, because another request may have checked them.
  */
 export class CheckedRows {
   private readonly versions = new Map<unknown, string>();

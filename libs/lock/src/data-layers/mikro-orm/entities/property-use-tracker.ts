@@ -24,7 +24,7 @@ export type UseListener = (entity: object, property: EntityProperty, isEdit: boo
 /** The getters, collections and `Ref`s that already report their uses, so that none is wrapped twice. */
 const reporting = new WeakSet<object>();
 
-/** For each tracked entity: its listener, and the values of the plain properties that were replaced with accessors. */
+/** For each tracked entity: the listener that is told of each property access, and the values behind the library's getters and setters. */
 const reports = slotOf<{
   readonly entity: object;
   readonly listener: UseListener;
@@ -32,8 +32,8 @@ const reports = slotOf<{
 }>();
 
 /**
- * Makes an entity report each use to the listener. Call this again for each locked call, because MikroORM replaces accessors and
- * collections.
+ * Makes an entity call the listener whenever one of its properties is read or written. Call this again for each locked call, because
+ * MikroORM may have replaced the entity's getters, setters and collections meanwhile.
  */
 export function reportUses(entity: object, listener: UseListener): void {
   if (reports.get(entity) === undefined) reports.set(entity, { entity, listener, values: {} });
@@ -104,8 +104,8 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
 }
 
 /**
- * Whether the `this` of a tracking accessor is a copy of the entity, such as `Object.create(entity)`. A write to a copy must not change the
- * entity. A proxy of the entity counts as the entity itself.
+ * Whether the `this` of a tracking getter or setter is a copy of the entity, such as `Object.create(entity)`. A write to a copy must not
+ * change the entity. A proxy of the entity is not a copy.
  */
 function isCopy(object: object, entity: object, name: string): boolean {
   return object !== entity && !(types.isProxy(object) && Object.hasOwn(object, name));

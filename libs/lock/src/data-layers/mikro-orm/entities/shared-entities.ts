@@ -41,8 +41,8 @@ import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 import { waitForCall, waitForFlushes } from './wait-for-entities.js';
 
 /**
- * The reasons why a locked call may get an empty identity map instead of its caller's entities, each with advice. They complete the error
- * that is thrown if the method changes one of those entities.
+ * Texts for the error that is thrown if a locked method changes an entity that was loaded before the lock and not refreshed. Each text says
+ * why the entity wasn't refreshed, and what to do.
  */
 const ALONE = {
   global:
@@ -60,8 +60,8 @@ const STRANGER =
 export interface JoinedTransaction {
   readonly transaction: Transaction;
   /**
-   * Whether each read of the locked call must lock its rows. On MySQL and MariaDB it must, if the transaction's snapshot is older than the
-   * lock.
+   * Whether the locked call's reads must lock their rows in order to see current data. That is needed on MySQL and MariaDB if the
+   * transaction took its snapshot before the lock was acquired. A plain read would then miss the previous holder's writes.
    */
   readonly locksReads: boolean;
   readonly failures: JoinedFailures | undefined;
@@ -81,13 +81,13 @@ interface Use {
  */
 export class SharedEntities implements CallSurroundings {
   private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
-  /** For each entity, the locked calls that have shared it with their callers. Some of those calls may have ended. */
+  /** For each entity, the locked calls that have used it, and whose callers had loaded it. Some of those calls may have ended. */
   private readonly users = slotOf<readonly CallEntities[]>();
   /** Number of running calls that share entities. While it is 0, no flush has to wait. */
   private sharing = 0;
   /**
-   * The recent accesses to entity properties, which {@link settle} has yet to check for changes. They all come from the same code: the
-   * locked call in `usesBy`, or code outside any locked call if `usesBy` is undefined.
+   * The entity properties that were accessed recently, and that {@link settle} has yet to check for changes. `usesBy` is the locked call
+   * that made all these accesses, or undefined if they were made outside any locked call.
    */
   private readonly uses = new Map<object, Map<EntityProperty, Use>>();
   private usesBy: CallEntities | undefined;
@@ -133,10 +133,10 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /**
-   * Waits until no parallel call uses the caller's entities, and then creates the entity tracking for a new call.
+   * Creates the entity tracking for a new locked call. It first waits until no other locked call uses the entities of `caller`, even one
+   * with another lock key, because both would change the same objects.
    *
-   * A parallel call waits even if it has another key, because both calls would change the same objects. A parallel query doesn't wait: see
-   * {@link settle}.
+   * Ordinary queries don't wait like this. {@link settle} handles their changes.
    */
   private async admit(caller: EntityManager, joined: JoinedTransaction | undefined): Promise<CallEntities> {
     const parent = this.current();
@@ -150,9 +150,8 @@ export class SharedEntities implements CallSurroundings {
       if (!(await waitForCall(holder, 'call', caller))) return alone(ALONE.busy);
     }
     const entities = this.quietly(() => entitiesFrom(caller));
-    // The locked call doesn't share its caller's entities if an earlier call has used them in another transaction that is still open. They
-    // may have uncommitted values, and waiting for that transaction could deadlock on its row locks. So the call starts with an empty
-    // identity map.
+    // The entities may have uncommitted values, if an earlier locked call has used them in another transaction that is still open. Waiting
+    // for that transaction could deadlock on its row locks. So the new call starts with an empty identity map instead of these entities.
     const isKeptBy = ({ transaction }: CallEntities): boolean =>
       transaction?.isOpen === true && transaction !== joined?.transaction;
     if (entities.some((entity) => this.users.get(entity)?.some(isKeptBy))) return alone(ALONE.busy);
@@ -194,8 +193,8 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /**
-   * Keeps or undoes the call's changes of entities. If the application later rolls back a transaction of its own around the call, the
-   * entities keep their changes, as usual in MikroORM.
+   * Ends a locked call. Its changes to entities are kept if `isKept` is true, and are undone otherwise. Kept changes stay even if the
+   * application later rolls back an enclosing transaction, as is usual in MikroORM.
    */
   private end(call: CallEntities, isKept: boolean): void {
     const whenFree = (entities: readonly object[], work: () => void): void => {
@@ -205,13 +204,13 @@ export class SharedEntities implements CallSurroundings {
     };
     this.quietly(() => {
       const entities = [...call.saved.keys()];
-      // If the enclosing call was rolled back, it has restored the entities already, so nothing is left to keep or undo.
+      // If an enclosing locked call was rolled back, that rollback has already restored the entities, so nothing is left to keep or undo.
       const isOrphan = call.parent?.state === 'undone';
       try {
         if (!isOrphan && isKept) call.keep(whenFree);
         else if (!isOrphan) call.undo();
-        // After a rollback, work that the method didn't await may still change the entities, and that must be noticed. So the accessors
-        // that track changes are installed again, because MikroORM replaces them whenever it loads an entity.
+        // After a rollback, the library must still notice if work that the method didn't await changes the entities. So the getters and
+        // setters that track changes are installed again: MikroORM may have replaced them while it loaded an entity.
         if (!isKept) for (const entity of entities) reportUses(entity, this.recordUse);
       } finally {
         call.end(isKept ? 'kept' : 'undone');
@@ -322,12 +321,14 @@ export class SharedEntities implements CallSurroundings {
           before.restore();
           continue;
         }
-        // Decides whether a query has set the property, rather than an assignment. Usually, a query also updates the entity's snapshot. But
-        // `em.refresh()` may just discard a change, so a property that is back at its stored value counts as set by a query, too.
+        // Decides whether the property was set by a query or by an assignment. A query usually gives itself away by updating the entity's
+        // snapshot. But `em.refresh()` may just discard a change. So a property that is back at its stored value is attributed to a query,
+        // too.
         const isQuery = isRead || (holders.length > 0 && isAsStored(holders[0].caller, before));
-        // A query's new value is undone if it would harm a parallel locked call that uses this entity (`holder`). That is so if the value
-        // is outdated. It is also so if the query belongs to a call that must not change the entity (`guard`), and overwrites a loaded
-        // value: the query may have read data that is rolled back later.
+        // A query has changed a property of an entity that a parallel locked call (`holder`) is using. The change is undone in two cases:
+        // - The query has brought back an outdated value.
+        // - The query comes from a locked call that must not change the entity (`guard`), and has overwritten a loaded value. The new value
+        //   may be uncommitted data that is rolled back later.
         const isHarmful = (holder: CallEntities): boolean =>
           guard === undefined ? holder.isSetBack(before) : !before.isEmpty;
         if (isQuery && holders.some(isHarmful)) before.restore();
@@ -342,8 +343,10 @@ export class SharedEntities implements CallSurroundings {
 }
 
 /**
- * Flushes the caller's pending changes before a locked call begins its savepoint. A failure is recorded on the enclosing transaction,
- * because no savepoint protects this flush. On PostgreSQL, that transaction is then aborted, even if the application catches the error.
+ * Flushes an entity manager's pending changes before a locked call begins its savepoint, so that the call sees them.
+ *
+ * This flush runs directly in the enclosing transaction. If it fails, PostgreSQL aborts that transaction, even if the application catches
+ * the error. So the failure is recorded on the transaction.
  */
 function flushBefore({ caller, node }: CallEntities, { failures }: JoinedTransaction): Promise<void> {
   return caller.flush().catch((error: unknown) => {
@@ -368,8 +371,8 @@ function isAsStored(em: EntityManager, { entity, property: { name } }: SavedProp
 }
 
 /**
- * Whether the application has changed a property on purpose. A collection counts only if one of its methods was called, and not if MikroORM
- * has updated it as the other side of a relation. Any other property counts if a flush would write it.
+ * Whether the application has changed a property on purpose. For a collection, that means a call such as `add()`, and not MikroORM's own
+ * update of a relation's other side. For any other property, it means that a flush would write it.
  */
 function isMeant(em: EntityManager, { entity, property }: SavedProperty, isEdit: boolean): boolean {
   if (!isCollection(Reflect.get(entity, property.name))) return changesOf(em, entity).includes(property.name);

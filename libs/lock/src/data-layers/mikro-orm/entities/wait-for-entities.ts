@@ -70,12 +70,16 @@ export async function waitForCall(
 }
 
 const CHECK_INTERVAL_MS = 50;
-/** The database is asked about blocked sessions at every 20th check. That is once per second, as in PostgreSQL's own deadlock detection. */
+/**
+ * While code waits for another locked call, it checks for a deadlock every `CHECK_INTERVAL_MS`. Only every 20th check also queries the
+ * database. That is once per second, as in PostgreSQL's own deadlock detection.
+ */
 const CHECKS_PER_QUESTION = 20;
 
 /**
- * Asks PostgreSQL whether the transaction of `em` blocks a locked call, which is recognized by its use of the lock table. Always false on
- * MySQL and MariaDB, which end such a wait by `innodb_lock_wait_timeout`.
+ * Asks PostgreSQL whether the transaction of `em` blocks a locked call, to detect a deadlock. A locked call's database session is
+ * recognized by its use of the table `distributed_lock`. Always false on MySQL and MariaDB, where `innodb_lock_wait_timeout` ends such a
+ * deadlock.
  */
 async function blocksLockedCall(em: EntityManager): Promise<boolean> {
   const tx = em.getTransactionContext<object>();
@@ -106,16 +110,16 @@ export async function waitForFlushes(
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
   while (!mayBlock && isWriting(unit)) await pause(2);
-  // Waits for the flushes, but only for a limited time. One reason is that MikroORM marks an entity as being flushed for ever if loading
-  // that entity has thrown.
+  // Waits for the running flushes, but only for a limited time, because the wait might never end. For example, if loading an entity has
+  // thrown, MikroORM marks that entity as being flushed for ever.
   const startedAt = performance.now();
   while (isFlushing() && performance.now() - startedAt < MAX_STANDSTILL_MS) await pause(2);
   return !isFlushing();
 }
 
 /**
- * Whether the running code is inside a flush, as in a hook. The only public sign is that MikroORM never flushes automatically there. So
- * this persists the entity in a throwaway fork, and asks whether that would flush.
+ * Whether the running code is inside a flush, as in a hook. MikroORM has no public API for that, but it never flushes automatically inside
+ * a flush. So this persists the entity in a throwaway fork, and asks whether an automatic flush is due.
  */
 function isInsideFlush(em: EntityManager, entity: object): boolean {
   const unit = em.fork().getUnitOfWork(false);

@@ -35,7 +35,7 @@ import { chunksOf } from './changed-row-finder.js';
 export interface AddedTargets {
   readonly relation: Relation;
   readonly targets: readonly object[];
-  /** An entity that was in the relation before. It shows which columns and relations to load for the added entities. */
+  /** An example from the relation's earlier entities. The added entities are loaded with the same columns and relations as this one. */
   readonly model: object | undefined;
 }
 
@@ -59,8 +59,8 @@ export async function loadAddedTargets(em: EntityManager, gains: readonly AddedT
 }
 
 /**
- * Another writer has added entities to a relation. This returns the `fields` and `exclude` with which to load them: those of the query that
- * populated the relation, or else those with which an existing entity of the relation (`model`) was loaded.
+ * Chooses the `fields` and `exclude` for loading entities that another writer has added to a relation. They come from the query that
+ * populated the relation. If no query did, they come from the load of `model`, an entity that was in the relation before.
  */
 function sourceOf({ relation, model }: AddedTargets): Columns {
   return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;
@@ -82,13 +82,14 @@ async function loadColumns(
   { fields, exclude }: Columns,
 ): Promise<void> {
   const { property, load, schema } = relation;
-  // Paths into a relation, such as `author.name`, are dropped from `exclude`, because MikroORM would leave out the whole relation for them.
+  // Tells which paths of `exclude` are safe to pass to MikroORM. A path into a relation, such as `author.name`, is not: MikroORM would
+  // leave out the whole `author`.
   const isOwn = (path: string): boolean =>
     property.targetMeta?.relations.some(({ name }) => path.startsWith(`${name}.`)) !== true;
   const earlier = isPopulated(relation) ? targets.filter(isLoaded) : [];
   const references = targets.filter((target) => !isLoaded(target));
-  // Entities that the original filters don't find are loaded again without filters, because the filters may have changed since the original
-  // query.
+  // Loads in two passes: first with the filters of the original query, and then without filters for any entity that is still missing. The
+  // second pass is needed because the filters may have changed since the original query.
   for (const filters of [load.filters, false]) {
     const options = { filters, schema, fields, exclude: exclude?.filter(isOwn) };
     const missing = references.filter((target) => !isLoaded(target));
@@ -115,8 +116,8 @@ async function populateBelow(
 }
 
 /**
- * Populates the added entities like `model`, an earlier entity of the relation, whose relations the caller may have populated in later
- * queries.
+ * Gives the entities that were added to a relation the same populated relations as `model`, an entity that was in the relation before. This
+ * covers relations that the application has populated later, in separate queries.
  */
 async function populateLike(em: EntityManager, targets: readonly object[], model: object): Promise<void> {
   const loads = metaOf(model).props.flatMap(({ name }) => loadRecordOf(model, name)?.load ?? []);
@@ -154,8 +155,8 @@ async function populate(
 const READ = { strategy: 'select-in', flushMode: FlushMode.COMMIT, disableIdentityMap: false };
 
 /**
- * Loads only the requested columns that partly loaded entities lack. Reading their other columns again could replace objects that the
- * application holds, such as JSON values.
+ * Loads the missing columns of entities that are only partly loaded. The columns that they already have are not read again, because that
+ * could replace objects that the application still uses, such as JSON values.
  */
 async function loadMissing(
   em: EntityManager,
@@ -185,7 +186,7 @@ async function loadMissing(
     const missing = missingOf(group[0]);
     if (missing.length === 0) continue;
     await find(em, group, property, { filters, schema, fields: missing });
-    // Resets the serialization to all requested fields. Otherwise `toJSON()` may show only the columns of the query above.
+    // After the query above, `toJSON()` may show only the columns which that query has loaded. This makes it show all requested fields.
     for (const target of group) wrap(target).setSerializationContext({ fields } as never);
   }
 }

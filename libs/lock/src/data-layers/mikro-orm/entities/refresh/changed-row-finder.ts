@@ -25,7 +25,7 @@ import { hashOf, isAmbiguous, isNull, isSameValue, partsOf } from '../column-val
 import { outdatedValueError } from './outdated-value-guard.js';
 import { schemaOfRow } from './schema-resolver.js';
 
-/** A row that differs from what its entity has read. */
+/** A database row that another writer has changed since its entity was loaded. */
 export interface ChangedRow {
   readonly entity: object;
   readonly columns: readonly EntityProperty[];
@@ -73,15 +73,15 @@ export class ChangedRowFinder {
   }
 
   /**
-   * Whether the entity knows a column's value, so that the value can be compared with the current row. If this request has inserted the
-   * entity, a column without a value is known too: it is NULL.
+   * Whether the entity's value for a column is known, so that it can be compared with the current row. A missing value usually means that
+   * the column wasn't loaded. But in an entity that this request has inserted, it means NULL.
    */
   private has(entity: object, column: EntityProperty): boolean {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
     if (mayBePartlyNull(column)) return !unloadedPropertiesOf(entity).includes(column.name);
-    // A formula column counts as loaded only if the whole entity is. MikroORM's own mark is unreliable, because a joined query marks every
-    // formula as loaded, even one that it hasn't selected.
+    // MikroORM's list of loaded properties is unreliable for formula columns: a joined query lists every formula, even one that it hasn't
+    // selected. So a formula is treated as loaded only if the whole entity is loaded.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
       return !column.formula || unloadedPropertiesOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
@@ -209,8 +209,8 @@ export class ChangedRowFinder {
     for (const batch of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
-      // `applyFilters()` throws if a filter lacks its arguments, and this batch is then skipped. That is safe: the application must pass
-      // those arguments with each query, and such a query goes to the database instead of the identity map.
+      // If a filter lacks its arguments, `applyFilters()` throws, and these entities are not checked. That is safe: the application then
+      // has to pass the arguments with each query, so its queries go to the database, and never get a hidden entity from the identity map.
       const condition = await em
         .applyFilters(nameOf(metaOf(batch[0])), {}, filters as never, 'read')
         .catch(() => undefined);

@@ -48,8 +48,9 @@ export class CollectionRefresh {
   }
 
   /**
-   * Returns, for each collection, the items to keep although a reload with the collection's original condition doesn't return them. These
-   * are items that this request itself has added or changed, and that still belong to the relation in the database.
+   * Returns, for each reloaded collection, the items that must stay although they don't match the collection's condition. For example, this
+   * request has itself added an unpaid order to a collection that was loaded with only paid orders. Such an item stays as long as the
+   * database still has it in the relation.
    */
   private async unmatchedOf(
     group: readonly Relation[],
@@ -63,9 +64,9 @@ export class CollectionRefresh {
           new Set(loadRecordOf(owner, property.name)?.found),
         ];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // An item may have stopped matching the collection's condition although its loaded columns are unchanged. If it matched at the
-        // first load, and this request hasn't written it, another writer is the cause. That writer has changed a column that wasn't loaded,
-        // or another row that the condition refers to.
+        // Whether an item has left the collection through another writer's change that the loaded columns don't show. That writer may have
+        // changed an unloaded column, or another row that the collection's condition refers to. This is assumed if the item matched the
+        // condition at first, and this request hasn't written the item.
         const isChangedUnseen = (item: object): boolean =>
           atLoad.has(item) &&
           !flushed.has(item) &&

@@ -40,19 +40,19 @@ export class EntityRefresh {
   readonly overtaken = new Map<object, readonly SavedProperty[]>();
   readonly outdated: OutdatedValues;
   readonly items: CollectionRefresh;
-  /** The changed entities that MikroORM's active filters now hide, as after a soft delete. */
+  /** The entities that no longer pass MikroORM's active filters, for example because another writer has soft-deleted their rows. */
   private hidden: readonly object[] = [];
   /**
-   * The properties that are refreshed only while the locked method runs, such as an entity's version. Each pair has a property's state
-   * before and after the refresh, so that `end()` can restore the old value.
+   * The properties that have their refreshed value only while the locked method runs, such as an entity's version. Each pair holds a
+   * property before and after the refresh, so that `end()` can restore the old value.
    */
   private readonly lent: (readonly [SavedProperty, SavedProperty])[] = [];
   private readonly gains: AddedTargets[] = [];
   private readonly merge: EntityMerger;
 
   /**
-   * @param em - the locked call's entity manager, which has the entities of the caller
-   * @param quietly - runs work without counting its uses of entities as the application's
+   * @param em - the locked method's entity manager, which has the entities that were loaded before the lock
+   * @param quietly - runs work with change tracking off, so that the refresh's changes to entities aren't mistaken for the application's
    */
   constructor(
     private readonly em: EntityManager,
@@ -99,8 +99,8 @@ export class EntityRefresh {
   private async runOnLoad(entity: object, taken: readonly SavedProperty[]): Promise<void> {
     const { em, quietly } = this;
     if (!em.getEventManager().hasListeners(EventType.onLoad, metaOf(entity))) return;
-    // The entity was refreshed, so its `onLoad` hooks run again. Their changes to the properties that were not refreshed are undone
-    // afterwards. Otherwise a hook that decodes a property would decode the already decoded value.
+    // The refreshed entity's `onLoad` hooks run again below. If they change a property that was not refreshed, that change is undone.
+    // Otherwise a hook that decrypts a property, for example, would decrypt it twice.
     const isOld = (each: EntityProperty): boolean =>
       each.persist !== false &&
       !each.mappedBy &&
@@ -153,9 +153,9 @@ export class EntityRefresh {
   }
 
   /**
-   * Corrects the list of changed rows for MikroORM's filters. If a filter, such as a soft delete, hides the target of a relation, MikroORM
-   * loads the relation as null although the row has a foreign key. The refresh does the same: an empty relation stays empty, and an
-   * optional one becomes empty.
+   * Applies MikroORM's filters, such as a soft delete, to the relations that seem to have changed. If a filter hides a relation's target,
+   * MikroORM loads the relation as null, although the row has a foreign key. The refresh must do the same: an empty relation stays empty,
+   * and an optional relation becomes empty.
    */
   private async withoutFiltered(
     changes: readonly ChangedRow[],
@@ -216,9 +216,9 @@ export class EntityRefresh {
           });
       }
       recordReplaced(before);
-      // Two kinds of refreshed value are set back after the locked call. One is the version, because a newer version would hide a conflict
-      // from the caller's optimistic lock. The other is a relation that was empty, if its query can't be repeated: that query's condition
-      // may have left it empty on purpose.
+      // `lent` lists the refreshed values that get their old value back after the locked call:
+      // - The version, because a newer version would hide a conflict from the application's optimistic lock.
+      // - A relation that was empty, if its original query can't be repeated. That query's condition may have left it empty on purpose.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))
         this.lent.push([before, after]);
       else if (load !== undefined || (model !== undefined && isLoaded(model)))
@@ -229,8 +229,8 @@ export class EntityRefresh {
   }
 
   /**
-   * After the commit, restores the values that were updated only for the locked method, such as versions. A value stays if the call has
-   * written it, or has checked it with `lockVersion`.
+   * Runs after the commit. Some properties, such as the version, were refreshed only for the locked method, and now get their old values
+   * back. A property keeps its new value if the method has written it, or has checked it with `lockVersion`.
    */
   end(): void {
     const isChecked = ({ entity, property }: SavedProperty): boolean =>

@@ -1,6 +1,6 @@
 /**
  * Records how each `joinAndSelect()` of a query builder loads a relation, so that a locked call can read the relation again with the same
- * condition (`load-recorder.ts`). The condition counts as unknown, and the collection can't be reloaded, in these cases:
+ * condition (`load-recorder.ts`). The library can't repeat the condition, and so can't reload the collection, in these cases:
  *
  * - `where()` refers to the joined table.
  * - The query has a `groupBy()`, or joins through a subquery.
@@ -41,8 +41,9 @@ export function recordJoins(builder: {
       const exclude = leftOut
         .filter((each) => each.startsWith(`${path}.`) && !joins.some((join) => join.path === each))
         .map((each) => hint.field + each.slice(path.length));
-      // Describes how this join has loaded its relation, so that the load can be repeated. A nested join with a condition is left out,
-      // because it is recorded separately. `filters` is false, because a query builder applies no filters by itself.
+      // The rest of this callback describes how the join has loaded its relation, so that a locked call can repeat the load. `isPlain`
+      // leaves out nested joins that have a condition, because those get a record of their own. `filters` is false, because a query builder
+      // applies no filters by itself.
       const isPlain = ({ field }: typeof hint): boolean =>
         joins.every(
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),

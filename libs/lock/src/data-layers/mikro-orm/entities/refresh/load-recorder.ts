@@ -49,8 +49,8 @@ export interface Load extends LoadOptions {
 }
 
 /**
- * A period in which an entity manager's filters stay the same. When they change, `em` is set to a fork with the old filters, so that the
- * period's queries can be repeated.
+ * The time between two changes of an entity manager's filters. A locked call must repeat an earlier query with the filters of that time. So
+ * when the filters change, `em` is set to a fork that keeps the old ones.
  */
 interface FilterPeriod {
   em?: EntityManager;
@@ -74,8 +74,8 @@ const periods = new WeakMap<EntityManager, FilterPeriod>();
  */
 const requestedColumns = new WeakMap<object, Columns>();
 /**
- * For each entity whose class has a fixed database schema: the option `schema` of the first query that had one. It tells in which tenant's
- * schema the entity's relations must be reloaded.
+ * For each entity that all tenants share: the `schema` option of the first query that loaded the entity with such an option. The entity's
+ * class has a fixed schema, so only this record tells from which tenant's schema its relations must be reloaded.
  */
 const namedSchemas = new WeakMap<object, string>();
 
@@ -94,7 +94,10 @@ export function loadRecordOf(entity: object, name: string): LoadRecord | undefin
   return loadRecords.get(holderOf(entity, name))?.get(name);
 }
 
-/** Saves the records of how a collection was loaded. Returns a function that puts those records on a given collection. */
+/**
+ * Copies the library's records of how a collection was loaded, such as its `populateWhere`. Returns a function that attaches the copy to a
+ * collection: the same one after a rollback, or another one that takes over the items.
+ */
 export function saveLoadRecords(collection: Collection<object>): (to: Collection<object>) => void {
   const saved = [...(loadRecords.get(collection) ?? [])];
   return (to) => void loadRecords.set(to, new Map(saved));
@@ -156,7 +159,7 @@ export function partFor(value: unknown, relation: string): unknown {
   return parts.length === 0 ? undefined : Object.fromEntries(parts);
 }
 
-/** Whether a condition is empty. Symbols count as keys, because MikroORM 7 stores raw SQL under a symbol. */
+/** Whether a condition is empty. Symbol keys are checked too, because MikroORM 7 stores raw SQL under a symbol. */
 export function isBlank(condition: unknown): boolean {
   return (
     condition === undefined || (Utils.isPlainObject(condition) && Reflect.ownKeys(condition).length === 0)
@@ -199,15 +202,15 @@ export function recordPopulate(
     const earlier = loadRecordOf(entity, name)?.load;
     const isFirst = earlier === undefined;
     if (!isCollection(value)) {
-      // A to-one relation may be empty because the filters or the condition of an earlier query have hidden its target. So if it is empty,
-      // its new record keeps those earlier filters and that condition.
+      // Records how this to-one relation is loaded, so that a locked call can repeat the query. If the relation is empty, an earlier
+      // query's filters or condition may have hidden its target. The record then keeps those filters and that condition.
       const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
       if (isFirst || ref === undefined) made.set(recordLoad(entity, name, latest), entity);
     } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
       made.set(recordLoad(entity, name, load), entity);
     } else if (isFirst) {
-      // The collection is already loaded, so this populate step will skip it. But no load was recorded for it, which means that a join of
-      // the current query has just filled it.
+      // The collection is loaded, but the library has no record of how. So a join in the current query must have just filled it, and it is
+      // recorded as loaded by a join.
       made.set(recordLoad(entity, name, joined), entity);
     }
   }
@@ -278,9 +281,10 @@ export function columnsBelow(columns: Columns, relation: string): Columns {
 }
 
 /**
- * Records the `fields` and `exclude` that `Reference.load()` or `init()` requests for an entity that is already loaded. If another writer
- * replaces that entity in a relation, the replacement is loaded with the same columns. If two calls request different columns, the record
- * is emptied, and the columns that the entity has are used instead.
+ * Records which columns `Reference.load()` or `init()` has requested for an entity that was already loaded, such as a book's author. If
+ * another writer gives the book a new author, a locked call loads the same columns for the new one.
+ *
+ * If two requests differ, neither is used. The new author then gets the columns that the old one has.
  */
 export function recordTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
   const columns = isLoaded(target) ? { fields, exclude } : {};
@@ -330,7 +334,8 @@ function hintsOf(populate: unknown): Hint[] {
 }
 
 /**
- * Call this before the filters of an entity manager change. It keeps a fork with the old filters, so that earlier loads can be repeated.
+ * Saves an entity manager's current filters in a fork. A locked call may later repeat an earlier query, and needs the filters which that
+ * query had. Call this before the filters change.
  */
 export function keepFilters(changed: EntityManager): undefined {
   const em = changed.getContext(false);

@@ -41,15 +41,15 @@ export function outdatedValueError(entity: object, name: string, reason: Reason)
 /** Tracks the entity values that one locked call could not bring up to date. The locked method must not change them. */
 export class OutdatedValues {
   /**
-   * The outdated entities, or single properties (`keys`), that the locked method must not change. `data` has their values as of the last
-   * flush, so that a change can be detected.
+   * The outdated entities that the locked method must not change. `keys`, if present, limits that to some properties. `data` has the
+   * entity's values as of the last flush, so that a change can be detected.
    */
   private readonly frozen: { entity: object; reason: Reason; keys?: readonly string[]; data: Data }[] = [];
 
   constructor(private readonly em: EntityManager) {}
 
   /**
-   * Forbids the locked method to change an entity.
+   * Marks an entity as outdated, so that {@link check} throws if the locked method changes the entity.
    *
    * @param keys - the properties that must not change. By default, that is all of them.
    */
@@ -68,8 +68,8 @@ export class OutdatedValues {
   }
 
   /**
-   * Takes the current values as the new baseline of {@link check}, so that changes by a flush or by parallel code aren't blamed on the
-   * locked method.
+   * Saves the current values of the outdated entities, so that {@link check} reports only later changes. Otherwise the locked method would
+   * be blamed for changes that a flush or parallel code has made.
    *
    * @param only - the one property to accept. By default, all are accepted.
    */
@@ -81,7 +81,10 @@ export class OutdatedValues {
   }
 }
 
-/** Makes the method's reads of these collections throw, until the method loads them again. Returns the functions that remove the guards. */
+/**
+ * Guards collections that could not be refreshed, and so may lack items. If the locked method reads one without loading it again, the read
+ * throws. Returns the functions that remove the guards.
+ */
 export function guardIncomplete(
   collections: Iterable<Collection<object>>,
   isMethod: () => boolean,
@@ -113,7 +116,10 @@ export function recordReplaced(before: SavedProperty): void {
   hasReplaced = true;
 }
 
-/** Call this after a rollback has given the entity its old objects again. Those objects no longer count as replaced. */
+/**
+ * Stops guarding an entity's old object values, such as JSON, once a rollback has put them back into the entity. They were guarded against
+ * changes because a locked call had replaced them with newer ones.
+ */
 export function forgetRestored(entity: object): void {
   const left = replaced.get(entity)?.filter((each) => each.isReplacedObject);
   if (left !== undefined) replaced.set(entity, left);

@@ -1,10 +1,10 @@
 /**
- * Lets a locked method and its caller populate the same collection with different `populateWhere` conditions. They share their entities,
- * and MikroORM never populates a loaded collection again. So the method would get the caller's filtered items, and its own `populateWhere`
- * would be ignored.
+ * Lets a locked method and its caller populate the same collection with different `populateWhere` conditions. The two share their entities,
+ * and MikroORM never populates a loaded collection again. So the method would get the caller's items, whatever its own condition.
  *
- * In both cases, the entity gets a fresh collection until the method ends. MikroORM has no hook before a read, so this wraps the entity
- * loader of the call's entity manager.
+ * To prevent that, the entity gets a fresh collection until the method ends. This happens if the method's query has a condition or an order
+ * for the collection, or if the caller has loaded only some items. MikroORM has no hook before a read, so this wraps the entity loader of
+ * the method's entity manager.
  */
 import { Utils, type Collection, type EntityManager } from '@mikro-orm/core';
 import { loaderOf } from '../../private-members.js';
@@ -15,7 +15,7 @@ import { partFor } from './load-recorder.js';
 interface LoadOptions {
   readonly where?: unknown;
   readonly orderBy?: unknown;
-  /** Tells where a load comes from: MikroORM sets this flag in `find()` and `findOne()`, but not in `em.populate()`. */
+  /** Used only to tell which method is populating: MikroORM sets this flag in `find()` and `findOne()`, but not in `em.populate()`. */
   readonly ignoreLazyScalarProperties?: boolean;
 }
 
@@ -61,8 +61,8 @@ export class OwnCollections {
   }
 
   /**
-   * Puts the caller's original collections back into their entities, and returns them. They lack the changes that the locked method has
-   * made.
+   * While the locked method ran, some collections were replaced with fresh ones, so that the method could use its own `populateWhere`. This
+   * puts the original collections back, and returns them. They still lack the method's changes.
    */
   putBack(): readonly Collection<object>[] {
     this.isOver = true;

@@ -49,8 +49,8 @@ export function isPopulated({ load }: Relation): boolean {
 }
 
 /**
- * Whether a relation that a join has loaded must be read again with a join. A join treats some conditions differently from MikroORM's
- * entity loader. In MikroORM 6, it also leaves out the subclasses of a concrete class.
+ * Whether a relation must be reloaded with a join, because a separate query could find other rows than the original join did. A join treats
+ * some conditions differently. In MikroORM 6, a join also leaves out the subclasses of a concrete entity class.
  */
 function needsJoin({ load, property }: Relation): boolean {
   const isNarrowed = IS_VERSION_6 && property.targetMeta?.discriminatorValue !== undefined;
@@ -89,7 +89,8 @@ export async function readTargets(
   const owners = group.map(({ owner }) =>
     twinOf(reader, owner, Object.fromEntries(keys.map((key) => [key, rows.get(owner)?.[key]]))),
   );
-  // Besides the keys, the required relations are selected, because a filter on the target of such a relation hides the row, too.
+  // Selects only the keys of the related entities, and their required to-one relations. Those relations are needed for MikroORM's filters:
+  // if a filter hides an author, it also hides the books that require that author.
   const columns = (targetMeta?.props ?? []).filter(
     (each) =>
       each.primary ||
@@ -107,8 +108,8 @@ export async function readTargets(
     schema,
   };
   try {
-    // Some relations must be reloaded with a join, as they were loaded at first. That query misses an owning entity that a filter now
-    // hides. The `populate()` below loads the relation of such an entity.
+    // Reloads the relation with a join, if it was first loaded with one and a separate query could find other rows. The join skips any
+    // owner entity that a filter now hides. For those owners, the `populate()` below loads the relation.
     if (needsJoin(group[0])) {
       const paths = pathsOf([{ ...hint, field: name }]);
       const joined = {
@@ -149,8 +150,8 @@ export async function readTargets(
 const MIN_ITEMS_TO_COUNT = 100;
 
 /**
- * Checks with a COUNT query whether one-to-many collections are still complete. If so, they needn't be reloaded, which would create a
- * temporary entity for each item.
+ * Checks with a COUNT query whether loaded one-to-many collections still have all their items. If so, a reload can be skipped. A reload
+ * costs more, because it creates a temporary entity for each item.
  *
  * @param rowOf - returns an item's current row, or undefined if another writer has changed that row
  */
