@@ -106,8 +106,8 @@ export interface DataLayerTraits {
   /** The size of the client's connection pool. It is used for the error that says that calls waiting for a lock have filled the pool. */
   readonly poolSize?: number | undefined;
   /**
-   * Set this if the database client can only send a query's original SQL. The library rewrites some queries, and then rejects those
-   * instead.
+   * Set this if the database client can't send SQL that the library has rewritten. For example, the library may add `LOCK IN SHARE MODE` to
+   * a read, to get the newest rows. With this flag, such a read rejects instead.
    */
   readonly ignoresGivenText?: boolean;
   /** Whether the queries of a transaction must run one at a time even without a lock. */
@@ -138,11 +138,11 @@ export interface TransactionObserver<Tx> {
    */
   begun(tx: Tx, isolation?: string): void;
   /**
-   * Returns the transaction in which to run a query that names none: the transaction of the enclosing locked call. Use this if the ORM
-   * doesn't pass transactions on by itself.
+   * Returns the transaction for a query that the application has sent without one. That is the transaction of the locked call around the
+   * query, if any. Use this method if the ORM doesn't pass transactions on by itself.
    *
-   * @param around - the application's transaction whose callback is running. It is returned once a lock was taken in it, because a query on
-   *   another connection could wait for rows that this transaction has locked.
+   * @param around - a transaction that the application has begun, and whose callback is running. If a lock was taken in `around`, the
+   *   result is `around`, because a query on another connection could wait for rows that `around` has locked.
    */
   joined(around?: Tx): Tx | undefined;
 }

@@ -18,7 +18,7 @@ export interface JobRecord {
   /** The job's most recent run. Absent before the first run. */
   readonly lastRun?: JobRun;
   readonly lastSuccess?: JobRun;
-  /** The run because of which `status` is `failed` or `interrupted`. It equals `lastRun` until the next run begins. */
+  /** The run that has made the job's `status` `failed` or `interrupted`. It is the same as `lastRun` until the next run begins. */
   readonly failedRun?: JobRun;
   /**
    * When the job's next run is due. If that run is missed, this time stays in the past until the job runs again. Absent if the job is

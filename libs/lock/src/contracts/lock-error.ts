@@ -13,7 +13,10 @@ export interface LockErrorContext {
   readonly cause?: unknown;
 }
 
-/** The stable `code` of each error class: match on this across package versions and realms. */
+/**
+ * The `code` of each error class of this library. Codes stay the same in every version of the package. They also identify an error where
+ * `instanceof` may fail, as with an error from another `vm` context.
+ */
 export type LockErrorCode =
   | 'LOCK_BUSY'
   | 'LOCK_LOST'
@@ -66,7 +69,10 @@ export interface LockBusyDetails extends LockErrorContext {
   readonly queueLength?: number;
   /** A description of the call that holds the lock, if the strategy knows it. */
   readonly holder?: string;
-  /** Milliseconds for which the lock stays closed, because its store lost data and an earlier holder may still be running. */
+  /**
+   * Set if nobody can take the lock because the store has lost its data, and an earlier holder may still be running. The value is the
+   * remaining time of that grace period, in milliseconds.
+   */
   readonly remainingGracePeriod?: number;
 }
 
@@ -83,7 +89,10 @@ export class LockBusyError extends LockError {
   readonly queueLength: number | undefined;
   /** A description of the call that holds the lock, such as `process 4711 on web-1`, if the strategy knows it. */
   readonly holder: string | undefined;
-  /** @internal Present if no call is known to hold the lock, but the store keeps it closed after a restart. */
+  /**
+   * @internal Set if the lock is busy only because its store has restarted. The store then grants the lock to nobody for a while, because
+   * an earlier holder may still be running.
+   */
   declare readonly isGracePeriod?: true;
   /**
    * @internal Milliseconds for which the store still grants the lock to nobody, because it has restarted and an earlier holder may still be
@@ -219,8 +228,8 @@ export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
 export const ENDING_STATEMENT = 'a statement ended its transaction';
 
 /**
- * This text and the next two are prefixes of `LockLostError.reason`. For each of them, the error's message names the option to raise, such
- * as `holdAtMost`. The code of `redisLock()` has its own copy of the next two texts.
+ * This text and the next two are the first words of a `LockLostError.reason`. A higher value of an option, such as `holdAtMost`, prevents
+ * these losses, so the error's message names that option. `redisLock()` has its own copy of the next two texts.
  */
 export const HELD_TOO_LONG = 'it was held for holdAtMost';
 const NOT_RENEWED = 'it could not be renewed before its lease ended';

@@ -12,7 +12,7 @@ export interface LockListOptions {
   /** Lists only the locks whose key, method, server or trace id contains this text. */
   readonly search?: string;
   /**
-   * How many locks to list, 1000 at most. Those that calls wait for come first, the worst at the top.
+   * How many locks to list, 1000 at most. Locks that calls wait for come first, with the most troubled lock at the top.
    *
    * @defaultValue 100
    */
@@ -73,7 +73,8 @@ export interface ListedLock {
     readonly holders: number;
     readonly calls: number;
     /**
-     * The process that has run out of connections, if its slow call waits for this lock. Absent if it is the process of the lock's holder.
+     * The process that has run out of database connections. Set only if its slow call waits for this lock. Absent if the process is the one
+     * that holds the lock.
      */
     readonly waitingOn?: ListedProcess;
   };

@@ -20,7 +20,10 @@ export interface LockNotices {
 /** One process's report of a lock in trouble, such as a stuck one. It is written to the store for other processes to read. */
 export interface Notice {
   readonly key: string;
-  /** The fencing token of the holder in this process. Another process uses it to request a forced release. */
+  /**
+   * The fencing token of the call that holds the lock in the reporting process. With this token, another process can release that call's
+   * lock by force.
+   */
   readonly token: number | undefined;
   readonly text: string;
 }

@@ -23,11 +23,14 @@ import { isLevelFrame, levelAround, Transaction } from './state/transaction.js';
  * the commit, and makes the commit wait for those calls.
  */
 export class TransactionsOfCall implements CallTransactions {
-  /** The transaction of the call's first lock that is itself a transaction, as a lock of `typeormLock()` is. */
+  /**
+   * The database transaction in which the call holds its lock. Set only for a strategy that locks inside a transaction, such as
+   * `typeormLock()`. If the call has several such locks, this is the transaction of the first.
+   */
   private lockTransaction: Transaction | undefined;
   /**
-   * A `Transaction` object without a connection, which represents the transactions of all the call's locks from a custom strategy. The
-   * library can't see those transactions, but needs an object that tracks the nested calls until the commit.
+   * A placeholder `Transaction` without a connection. It is used if a custom strategy locks inside database transactions, which the library
+   * can't see. The placeholder tracks this call's nested locked calls until the commit. One placeholder serves all locks of the call.
    */
   private standIn: Transaction | undefined;
   /**
@@ -74,7 +77,7 @@ export class TransactionsOfCall implements CallTransactions {
     return error;
   }
 
-  /** Whether it is certain that all work of the call was rolled back because a lock or the transaction was lost. */
+  /** Whether the call has lost its lock or its transaction, and the library knows that all the call's writes were rolled back. */
   private get isRolledBack(): boolean {
     const { call } = this;
     const levels = [...this.levels];
@@ -102,7 +105,8 @@ export class TransactionsOfCall implements CallTransactions {
       for (const hold of call.holds) hold.transaction = transaction;
       const result = await (running = this.runIn(transaction, () => work(transaction.link)));
       if (transaction.root.call === call) await transaction.settle(options.ttl);
-      // The lock must still be held before the commit. Otherwise the next holder may have read already.
+      // Check just before the commit that the call still holds its lock. If not, the next holder may have read the old rows already, so
+      // these writes must not be stored.
       call.assertHeld();
       if (!transaction.isOpen) throw transaction.failure ?? transaction.refusal();
       return result;
@@ -118,8 +122,8 @@ export class TransactionsOfCall implements CallTransactions {
       return result;
     } catch (error) {
       await standIn?.end(false);
-      // If the lock is lost, the transaction is rolled back while the locked method still runs. This waits for the method to end. If the
-      // method throws, the caller gets the method's error instead of this one.
+      // Waits for the locked method to end. It may still be running, because a lost lock rolls the transaction back at once. If the method
+      // throws, its error replaces `error`.
       await running;
       throw error;
     } finally {
@@ -138,8 +142,9 @@ export class TransactionsOfCall implements CallTransactions {
       return entered.runCall(() => this.runIn(entered, work));
     }
     const transaction = entered ?? (this.standIn ??= this.newStandIn());
-    // With `typeormLock()`, the lock lives in this transaction, so the transaction fails by itself when that lock is lost. It must also
-    // fail when another lock of the call is lost, or `holdAtMost` runs out. The call's signal reports both.
+    // Fails the transaction when the call's signal aborts. That happens if the call loses any of its locks, or runs longer than
+    // `holdAtMost`. A call with one lock and no `holdAtMost` doesn't need this: that lock lives in this transaction, as with
+    // `typeormLock()`, so both fail together.
     if (
       this.lockTransaction === undefined &&
       (call.holds.length > 1 || call.options.holdAtMost !== undefined)
@@ -188,8 +193,8 @@ export class TransactionsOfCall implements CallTransactions {
 }
 
 /**
- * The argument that `LockTransactions.run` gets for one locked call. The `signal` is a getter, so the call's `AbortSignal` is created only
- * if it is read. A lock that is itself the transaction, as with `typeormLock()`, needs no signal.
+ * Describes the transaction that one locked call requests from `LockTransactions.run`. `signal` is a getter, so that no `AbortSignal` is
+ * created unless it is read. With `typeormLock()`, which locks inside the database transaction, the signal is not needed.
  */
 class RequestOfCall implements TransactionRequest {
   /** The getter is defined on each instance, not on the prototype, so that a copy such as `{ ...request }` has the signal too. */
@@ -235,8 +240,8 @@ function fencesOf({ holds }: HoldingCall): readonly TransactionFence[] {
 }
 
 /**
- * The transaction that a built-in ORM adapter has just begun or joined for the running locked call, as found in the async context.
- * Undefined with a custom strategy or a custom `LockTransactions`, because those put no transaction there.
+ * Returns the transaction that was just begun or joined for the running locked call. The library's ORM adapters put that transaction into
+ * the async context. A custom strategy or a custom `LockTransactions` doesn't, so the result is then undefined.
  */
 function justEntered(): Transaction | undefined {
   const frame = currentFrame();

@@ -22,8 +22,8 @@ const RETRY_ADVICE =
 export interface FenceWriter {
   readonly write: FenceTable['write'];
   /**
-   * Whether `write` sends the tokens of all the call's locks to the database in one round trip. If so, `write` is called even when there
-   * are no tokens.
+   * Whether `write` can send the fencing tokens of several locks in one round trip. If true, it is called exactly once, even if the call
+   * has no tokens. If false, it is called once per token.
    */
   readonly writesAllAtOnce: boolean;
   /**
@@ -58,11 +58,12 @@ export async function writeFences(
     const rows = await write(stored);
     group.forEach((fence, index) => checkFence(fence, rows[index], writer.strategy));
     for (const { key } of group) writer.purge.wrote(key);
-    // Collects the locks whose tokens are too old to trust, so that the lock store can confirm them. Writing a token fails if a later
-    // holder of the lock has written a higher one. But the lock table's cleanup may have deleted that holder's row since.
+    // Each holder of a lock gets a higher token, and writing a token fails if the lock table has a higher one. For an old token, a
+    // successful write proves nothing, because the table's cleanup may have deleted a later holder's row. So collect the old tokens, and
+    // ask the lock store below whether their locks are still held.
     //
-    // The token itself shows its age: with `redisLock()` and `sqlLock()`, it is about the microseconds since 1970 (below 2^53). If a custom
-    // strategy's tokens are no such timestamps, they all count as old, and every call queries its store.
+    // With `redisLock()` and `sqlLock()`, a token shows its age: it is about the microseconds since 1970 (below 2^53). Other tokens of a
+    // custom strategy all look old, so each of its calls asks the store.
     doubtful.push(...group.filter((fence, index) => mayHaveLostRow(fence, rows[index])));
   }
   if (doubtful.length > 0) await confirmFences(doubtful);
@@ -88,13 +89,14 @@ export function joinFenced<T>(
 }
 
 /**
- * Asks the lock stores whether the running call still holds these locks. Normally the lock table shows that a lock has a later holder, but
- * the table's cleanup may have deleted that row. Call this after the locks' tokens are written. From then on, any later holder waits for
- * this transaction.
+ * Asks the lock stores, such as Redis, whether the running call still holds these locks. Normally the lock table reveals a lost lock,
+ * through the row of a later holder. But the table's cleanup may have deleted that row.
+ *
+ * Call this after the locks' tokens were written into the table, because from then on any later holder waits for this transaction.
  *
  * @throws {LockLostError} a lock has expired, although this process has not noticed.
- * @throws {LockUnavailableError} a store is down. This doesn't wait for the store, because the application may want to write a fallback
- *   before its locks expire, its `holdAtMost` or transactions end, or it shuts down.
+ * @throws {LockUnavailableError} a store is down. The error comes at once, so that the application has time to write a fallback before it
+ *   loses its locks or its transaction.
  */
 async function confirmFences(fences: readonly TransactionFence[]): Promise<void> {
   const holds = callsAround().flatMap((call) => call.holds);

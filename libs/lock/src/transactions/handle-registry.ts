@@ -47,8 +47,8 @@ class HandleRegistry extends GivenObject {
 export const handleRegistry = processGlobal('carriers', () => HandleRegistry);
 
 /**
- * The transaction or savepoint in which a query through a `tx` or entity manager runs. That is the one which the object was made for,
- * unless the running code is in a savepoint further inside.
+ * Finds the transaction or savepoint in which a query on a `tx` or entity manager runs. Normally that is the one that the `tx` belongs to.
+ * But if the running code is in a savepoint further inside, the query runs there.
  */
 export function levelOf({ transaction, savepoint }: HandleTarget): Level {
   const { level } = transaction;

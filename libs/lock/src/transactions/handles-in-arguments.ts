@@ -9,7 +9,10 @@ import { leftLocksAt } from '../core/context/outside-locks.js';
 import { findHandleTarget, type HandleTarget } from './handle-registry.js';
 import { levelAround, type Transaction } from './state/transaction.js';
 
-/** The open transactions inside the arguments. For each data source, only the first one counts. */
+/**
+ * Finds the open transactions that a method gets inside its arguments, as in `addItem({ manager }, id)`. Returns only the first transaction
+ * of each data source.
+ */
 export function findNestedHandles(args: readonly unknown[]): readonly HandleTarget[] {
   const found: HandleTarget[] = [];
   for (const arg of args) {
@@ -27,7 +30,8 @@ export function findNestedHandles(args: readonly unknown[]): readonly HandleTarg
 function valuesOf(arg: unknown): readonly unknown[] {
   if (typeof arg !== 'object' || arg === null || isProxy(arg)) return [];
   const names: PropertyKey[] = Object.getOwnPropertySymbols(arg);
-  // A repository or a service has a `manager` too, but passing one doesn't mean to pass its transaction. So only plain objects count.
+  // Read `manager` only from a plain object, such as `{ manager }`. A repository or a service has that property too, but code that passes
+  // one doesn't mean to pass its transaction.
   if (Object.hasOwn(arg, 'manager') && isPlain(arg)) names.push('manager');
   return names.map((name): unknown => Object.getOwnPropertyDescriptor(arg, name)?.value);
 }
@@ -42,8 +46,9 @@ function isPlain(object: object): boolean {
 }
 
 /**
- * Whether a transaction that was found in an argument, as in `{ manager }`, must be ignored, because the running code has left it. Code
- * leaves a transaction through `outsideLocks()`, or through a later call that has its own transaction, such as an event handler.
+ * Whether a locked call must ignore a transaction that it finds in an argument, as in `{ manager }`. That is so in two cases:
+ * - The code runs in an `outsideLocks()` that was called after the transaction began.
+ * - The code runs in the newer transaction of another locked call, such as an event handler.
  */
 function wasLeft({ begunAt, link }: Transaction): boolean {
   const around = levelAround(link.source);

@@ -43,8 +43,9 @@ export function runStartedBy<T>(calls: readonly ConnectedCall[], work: () => T):
 }
 
 /**
- * Binds a function to the transactional calls that have started the running code. The function then counts as work of those calls when the
- * connection pool is monitored, in whichever async context it runs.
+ * Makes a function remember which locked calls have started the running code, even if the function later runs in another async context.
+ * Those calls each keep a pooled connection. If the function needs another one, the library can then notice that the calls are using up the
+ * pool.
  */
 export function bindStartingCalls<T>(work: () => T): () => T {
   const calls = startingCalls.getStore() ?? [];
@@ -52,8 +53,8 @@ export function bindStartingCalls<T>(work: () => T): () => T {
 }
 
 /**
- * The nearest locked call that has started the running code outside its transaction, as with `outsideLocks()`, and still occupies a
- * connection of this pool.
+ * Finds the locked call that has started the running code outside its transaction, as with `outsideLocks()`. Returns the nearest such call
+ * that still has a connection of this pool, or undefined.
  */
 export function startingCall(pool: PoolMonitor): ConnectedCall | undefined {
   return startingCalls.getStore()?.find((call) => call.pool === pool && !call.isOver);

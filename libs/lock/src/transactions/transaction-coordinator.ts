@@ -40,8 +40,9 @@ export class TransactionCoordinator implements Coordinator {
     isTransactional: (call: CallSpec) => boolean,
     defaults?: LockDefaults,
   ): Promise<T> {
-    // Rejects a transactional call whose argument is a transaction that the library has rolled back, while the caller doesn't know that
-    // yet. Otherwise the call would begin a transaction of its own, and store one part of the work while the caller's part is lost.
+    // Rejects a call with `transaction: true` if its argument is a transaction that the library has rolled back. The application doesn't
+    // know of that rollback yet. Without this check, the call would begin a new transaction, and store its part of the work although the
+    // rest is lost.
     const failed = call.args && findFailedTransaction(call.args);
     if (failed !== undefined && isTransactional(call)) return Promise.reject(failed.refusal());
     const mayBeUnseen = call.args?.some(this.isOpenTransaction) === true;
@@ -72,9 +73,9 @@ function givenTo(call: CallSpec, isTransactional: (call: CallSpec) => boolean): 
   const { args = [], eventSource, batch } = call;
   const target = findHandleTarget(args);
   if (target !== undefined) return [target];
-  // The arguments may contain a transaction one level down, as in `{ manager }`. An event handler doesn't join that transaction, because
-  // the code that emits the event doesn't wait for the handler. A call with the option `batch` doesn't either, because it works for several
-  // callers at once.
+  // Looks for a transaction inside an argument, as in `{ manager }`. Two kinds of call never join such a transaction:
+  // - an event handler, because the code that emits the event doesn't wait for it;
+  // - a call with the option `batch`, because it runs once for several callers.
   if (eventSource !== undefined || batch !== undefined) return [];
   const inside = findNestedHandles(args);
   return inside.length > 0 && isTransactional(call) ? inside : [];

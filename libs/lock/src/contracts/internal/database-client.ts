@@ -31,8 +31,8 @@ export interface ClientGate<Tx> extends QueryGate<Tx> {
 export interface ParameterGate<Tx> extends QueryGate<Tx> {
   readonly level?: Undoable;
   /**
-   * Returns a variant of this query interceptor for queries that the application sends on its injected client, and not on a `tx`. They
-   * differ because, outside a locked method, such a query would run on a connection of its own.
+   * Returns the query interceptor for queries that the application sends on its injected database client, and not on a `tx`. Such queries
+   * need their own handling: without the lock, they would have run on another connection, outside this transaction.
    */
   forClient?(): ParameterGate<Tx>;
   query<T>(

@@ -25,8 +25,9 @@ const metadataByFactory = processGlobal(
 );
 
 /**
- * The key under which metadata is also stored on a strategy's factory function, as a property and with `Reflect.defineMetadata`. The
- * WeakMap alone would miss a factory that Nest has replaced. A proxy still exposes the property, and a wrapper gets the reflected metadata.
+ * The key for the metadata of a strategy's factory, such as the function that `redisLock()` returns. Nest may replace that function by a
+ * proxy or a wrapper, which the WeakMap above doesn't know. So the metadata is also stored under this key: as a property, which a proxy
+ * exposes, and with `Reflect.defineMetadata`, whose data a wrapper gets.
  */
 const METADATA = Symbol.for('nestjs-distributed-lock:facts');
 

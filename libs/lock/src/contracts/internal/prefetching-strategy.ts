@@ -12,8 +12,11 @@ export interface PrefetchingStrategy extends LockStrategy {
 }
 
 /**
- * The strategies that may take a call's free keys in parallel (the option `takeAhead`), each with its original `acquire` method. A flag on
- * the strategy would be unsafe, because a wrapper (a proxy, a spread or a subclass) would inherit the flag.
+ * The strategies that support the option `takeAhead`, with which a call that has many keys locks the free ones in parallel. Each strategy
+ * maps to its original `acquire` method.
+ *
+ * Code that wraps a strategy may change keys and options, so it must not get parallel requests. A flag on the strategy would therefore be
+ * unsafe: a proxy, a spread or a subclass would inherit the flag.
  */
 export const prefetchingStrategies = new WeakMap<LockStrategy, PrefetchingStrategy['acquire']>();
 

@@ -8,8 +8,8 @@ import { processGlobal } from '../../utils/process-global.js';
 const tableErrors = processGlobal('table-errors', () => new WeakSet<object>());
 
 /**
- * Marks an error as being about a missing, old or inaccessible table. A `connect()` that throws such an error must work when it is called
- * again.
+ * Marks an error as being about a missing, outdated or inaccessible table. A migration may still fix such a table, so the startup calls the
+ * strategy's `connect()` again after `onModuleInit`. A `connect()` that throws a marked error must allow that second call.
  */
 export function asTableError(error: LockConfigurationError): LockConfigurationError {
   tableErrors.add(error);

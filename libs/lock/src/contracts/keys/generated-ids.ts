@@ -4,7 +4,10 @@
  * their case. A change here changes stored keys: see `stored-key.ts`.
  */
 
-/** Whether a segment of a key contains a generated id. An e-mail address never counts as one. */
+/**
+ * Whether a part of a key contains a random, case-sensitive id, such as `cus_NffrFeUfNV2Hib` in `customer:cus_NffrFeUfNV2Hib`. Such a part
+ * is not lower-cased. Always false for an e-mail address.
+ */
 export function hasGeneratedId(segment: string): boolean {
   if (segment.length < 15 || !/[A-Z]/.test(segment) || segment.includes('@')) return false;
   return (segment.match(/[\w+/=-]{15,}/g) ?? []).some((text) => isGenerated(text.replace(AFFIXES, '')));
@@ -14,7 +17,8 @@ export function hasGeneratedId(segment: string): boolean {
 const AFFIXES = /^(?:[a-z]+[-_/])+|(?:[-_/][a-z]+)+$/g;
 
 function isGenerated(id: string): boolean {
-  // Only runs of seven or more letters and digits count. Shorter runs are usually the groups of a code that people type, as on a gift card.
+  // Only sequences of seven or more letters and digits can be random ids. Shorter ones are usually the groups of a code that people type in
+  // either case, such as a gift card's `Ab3D-9fKq-77Zx`.
   const runs: readonly string[] = id.length < 14 ? [] : (id.match(/[A-Za-z\d]{7,}/g) ?? []);
   if (runs.some((run) => SALESFORCE_ID.test(run))) return true;
   const mixed = runs.filter((run) => MIXED_CASE.test(run) && !ANY_CASE.test(run));

@@ -13,12 +13,18 @@ export function isOverlong(text: string): boolean {
   return text.length > MAX_KEY_BYTES;
 }
 
-/** The name under which statistics group all keys that are not counted separately, such as a bare id without a prefix like `stock:`. */
+/**
+ * The name of a catch-all group in statistics. Keys are normally grouped by kind, such as `stock` for `stock:42`. This group gets the keys
+ * without a group of their own, such as a bare `42`.
+ */
 export const OTHER_KEYS = '<other keys>';
 
 const RESERVED = /[:%<>{}\p{Cc}]/gu;
 const ESCAPE = /%([0-9A-F]{2})/g;
-/** Control characters, and halves of a surrogate pair: UTF-8 has no form for those, so that two keys would become one. */
+/**
+ * Matches the characters that a key must not contain: control characters, and lone halves of a surrogate pair. UTF-8 can't encode such a
+ * half, so two different keys would be stored as one.
+ */
 const UNUSABLE = /[\p{Cc}\p{Cs}]/u;
 
 /**
@@ -30,8 +36,8 @@ export function escapeSegment(value: string | number | bigint | { toHexString():
 export function escapeSegment(value: unknown): string {
   if (typeof value !== 'string') return textOfId(value);
   if (isOverlong(value)) {
-    // An overlong value is escaped too, because a key function may hash the result. It is done in halves, because a single `replace` would
-    // keep all its matches in memory.
+    // This value is too long for a key, but is escaped anyway, because the application's key function may shorten it with a hash. Escape it
+    // in halves, because a single `replace` would keep all its matches in memory.
     const half = value.length >> 1;
     return escapeSegment(value.slice(0, half)) + escapeSegment(value.slice(half));
   }
@@ -68,8 +74,8 @@ export function resourceOf(key: string): string {
 const MISSING_VALUES = new Set(['', 'undefined', 'null', 'NaN', '[object Object]', '[object Promise]']);
 
 /**
- * Finds the first segment that stands for a missing value, such as `undefined`. Two colons in a row are no empty segment, because an IPv6
- * address has them.
+ * Finds a missing value in a key, such as `undefined` in `stock:undefined`, and returns the first one. An empty value is missing too, but
+ * two colons in a row are accepted, because IPv6 addresses contain them.
  */
 export function missingValueSegmentOf(key: string): string | undefined {
   return key

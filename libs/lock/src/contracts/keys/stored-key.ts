@@ -83,8 +83,8 @@ const NUMBERS = /(?<![\p{L}\d]|\d\.)\+?\d+(?:\.0*$)?(?![\p{L}\d])/gu;
 const NUMBERED_WORD = /^(\D+)0+(?=\d+$)/;
 
 /**
- * Normalizes the numbers and UUIDs in a segment. They can stand anywhere in it, because a template may have text around its placeholder, as
- * in `order-<id>-items`.
+ * Normalizes the numbers and UUIDs in one colon-separated part of a key: `042` in `stock:042` becomes `42`. They may stand anywhere in that
+ * part, as in `order-042-items`.
  */
 function plainSegment(segment: string): string {
   if (hasGeneratedId(segment)) return withLowerCaseUuids(segment.trim());

@@ -236,12 +236,15 @@ export function readLockOptions<Options extends LockOptions>(
 }
 
 /**
- * Marks options whose short `waitTime` was written with a unit, as `'30ms'`, so that no error suggests that seconds were meant. It is a
- * symbol property, so that copies of the options keep the mark.
+ * A mark on options whose short `waitTime` was written with a unit, such as `'30ms'`. For a plain `30`, the `LockBusyError` hints that the
+ * user may have meant seconds. This mark turns that hint off. It is a symbol property, so that copies of the options keep it.
  */
 const WAIT_HAS_UNIT = Symbol('waitTime has a unit');
 
-/** Whether `waitTime` is a number from 1 to 60 without a unit. It counts as milliseconds, but the user has probably meant seconds. */
+/**
+ * Whether the user has probably meant `waitTime` as seconds, although the library reads it as milliseconds. True for a whole number from 1
+ * to 60 without a unit.
+ */
 export function mayMeanSeconds(options: Pick<LockOptions, 'waitTime'>): boolean {
   const { waitTime = 0 } = options;
   return waitTime >= 1 && waitTime <= 60 && Number.isInteger(waitTime) && !(WAIT_HAS_UNIT in options);
@@ -293,7 +296,8 @@ export function readLockDefaults(defaults: Settings<LockDefaults>, where: string
 }
 
 /**
- * Refuses options that contradict each other: those of a method alone, and again together with the defaults.
+ * Rejects options that contradict each other, such as a `holdAtLeast` above `holdAtMost`. It runs twice: for a method's own options, and
+ * again after the module's defaults were added.
  *
  * @throws {LockConfigurationError} two options contradict each other.
  */
@@ -332,8 +336,10 @@ export function alwaysRollsBack(error: unknown): boolean {
 const replacementErrors = processGlobal('replacement-errors', () => new WeakSet<object>());
 
 /**
- * Marks an error from the option `notFound` of `typeormLock()`, which a caller gets instead of a `LockError` if a key names no row.
- * Without the mark, a transfer to a missing account would commit its first half if `noRollbackFor` lists `NotFoundException`.
+ * Marks an application's error so that it always rolls the transaction back, as a `LockError` does.
+ *
+ * The error comes from the option `notFound` of `typeormLock()`, which replaces the `LockError` for a missing row, for example with a
+ * `NotFoundException`. If `noRollbackFor` lists that class, a transfer to a missing account would otherwise commit its debit.
  */
 export function inPlaceOfLockError(error: Error): Error {
   replacementErrors.add(error);

@@ -12,18 +12,20 @@ import { levelsAround, type Transaction } from '../state/transaction.js';
 import { loadWriteTest, CERTAIN_WRITE, writeOf, type Refusal, type SentStatement } from './sent-statement.js';
 
 /**
- * Returns an error if a locked call writes in a transaction that began before the call's lock, and the lock would be released before the
- * commit. The call and the transaction fail too, because a method that catches the error would go on without the write.
+ * Returns an error for a write whose lock would be released before the write is committed. That happens if a locked call writes in a
+ * transaction that began before the lock and can't keep it. The lock's next holder would miss the write.
+ *
+ * The call and the transaction fail too, because a method that catches the error would go on without the write.
  */
 export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const { own } = sent;
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
-  // Times tell whether the transaction or the lock came first. The async context can't tell, because a locked method may begin the
-  // transaction in `outsideLocks()`.
+  // The transaction's start time shows whether it began before the lock was taken. The async context can't show that, because a locked
+  // method may begin a transaction inside `outsideLocks()`, which hides the lock from the context.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
-  // Tells whether a lock is released before the commit of the transaction that this statement writes in. That happens if the lock is
-  // released when its call ends. It also happens if the lock lasts until the end of another transaction of the application, which began
-  // later.
+  // Tells whether a lock is released too early, before this statement's transaction commits. There are two such cases:
+  // - The lock is released as soon as the locked call ends.
+  // - The lock is released at the end of a second, younger transaction that the application has begun.
   const endsWith = ({ first }: Hold, call: HoldingCall): boolean => {
     const keepingTransaction = first.transaction as Transaction | undefined;
     if (keepingTransaction?.root !== first.owner) return first.owner === call;
@@ -59,9 +61,10 @@ export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
 }
 
 /**
- * Whether a lock is released before the transaction commits, and that matters. It doesn't matter for:
+ * Whether a lock is released before the transaction commits, so that the lock's next holder could miss the transaction's writes. Always
+ * false for:
  *
- * - a lock with `limit` or `shared`, which doesn't protect a read and the write that depends on it;
+ * - a lock with `limit` or `shared`, which never protects a read and the write that depends on it;
  * - a lost lock, which has its own error;
  * - a test double, because a test may give its services a transaction that it rolls back.
  */

@@ -23,8 +23,9 @@ import type { Transaction } from '../state/transaction.js';
 const MAX_READS = 1_000;
 
 /**
- * How many characters of SQL are remembered in full, for the SELECTs of one transaction that call a function. Of later SELECTs, only the
- * names in their text are kept ({@link namesIn}). The first ones aren't shortened, because that costs about 30 microseconds per query.
+ * A memory limit, in characters per transaction. A SELECT that calls a function may have written, so its SQL is kept for a later check.
+ * Beyond this limit, only the names in the SQL are kept ({@link namesIn}). Extracting the names costs about 30 microseconds per query, so
+ * it isn't done from the start.
  */
 const MAX_WHOLE_CHARS = 20_000;
 
@@ -40,8 +41,8 @@ interface Failure {
 /** Tracks the writes and failed queries of one transaction that the application has begun on PostgreSQL. */
 export class JoinedFailures {
   /**
-   * The number of writes that the transaction has sent. Counting stops at two: a single write may be the failed query itself, but two prove
-   * that an aborted transaction has lost a write.
+   * How many writes the transaction has sent. It shows whether a failed query, which makes PostgreSQL abort the transaction, has also
+   * undone another write. Counting stops at two, because at most one of the writes is the failed query itself.
    */
   private writes = 0;
   /** The reads that call a function, and so may have written. Maps each read's text, or the names in it, to how often it was sent. */
@@ -54,9 +55,10 @@ export class JoinedFailures {
   constructor(private readonly transaction: Transaction) {}
 
   /**
-   * Whether the library is to blame for lost writes, if PostgreSQL has aborted the transaction after a failed query. Two things must be
-   * true. The failed query was sent on the injected client, so it ran in the transaction only because the library moved it there. And
-   * another statement has written in the transaction.
+   * Whether the transaction may lose writes because of the library. On PostgreSQL, one failed query aborts the whole transaction. The
+   * result is true if both of these hold:
+   * - The failed query was sent on the injected client, and ran in this transaction only because the library moved it here.
+   * - Another statement has written in the transaction.
    */
   get mayLoseWrites(): boolean {
     const joined = this.failure?.joined;
@@ -87,15 +89,16 @@ export class JoinedFailures {
   }
 
   /**
-   * Sends a query that the library has moved into the transaction from the injected client, and records the query's failure. The caller
-   * already has the connection.
+   * Sends a query, and records its error if it fails. The application has sent this query on its injected client, and the library has moved
+   * it into the transaction. On PostgreSQL, its failure aborts that transaction. Call this only once the query may use the connection.
    */
   async watch<T>(statement: Statement, send: () => Promise<T>): Promise<T> {
     const { link, firstLabel = 'a locked call' } = this.transaction;
     const call = holderAround(currentFrame());
     const isCounted = typeof statement === 'string' && mayCallAny(statement) && !isWrite(statement);
     const hasDoubts = this.writes <= 1 && this.countReads(() => true) > Number(isCounted);
-    // The list of writing functions is queried before the query is sent, because an aborted transaction can't run a query any more.
+    // Load the list of stored functions that write. If the query below fails, the list shows whether an earlier SELECT has written
+    // something that is now lost. It can't be loaded after the failure, because PostgreSQL runs no query in an aborted transaction.
     if (hasDoubts && link.source !== undefined)
       link.source.functions ??= await queryFunctionsIfAllowed('postgres', async (sql) => link.send?.(sql));
     try {

@@ -20,9 +20,9 @@ import { WriteTracker, writesOf } from './write-tracker.js';
 
 export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
-  // `joined` is the transaction of a call with `transaction: true`, if the statement runs in one. It is left undefined if the application
-  // has begun that transaction itself. The write is then recorded for the application's transaction, and counts as the call's write only at
-  // the COMMIT.
+  // `joined` is the transaction that a locked call has begun with `transaction: true`, if the statement runs in one. It is undefined in a
+  // transaction that the application has begun. A write there is recorded for that transaction, and is added to the locked call's writes
+  // only at the COMMIT.
   const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
   const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);
@@ -55,8 +55,8 @@ export function commitUnlessFirstWrite<T>(
 }
 
 function callsWithoutWrite(joined?: SentStatement['joined']): readonly HoldingCall[] {
-  // A lock strategy may keep its locks in the application's database. The strategy's own statements, such as the DELETE that releases a
-  // lock, don't count as writes of the locked call.
+  // Ignore the statements of a lock strategy that keeps its locks in the application's database. For example, the DELETE that releases a
+  // lock is not a write of the locked method.
   if (currentFrame()?.isStoreRequest === true) return [];
   return callsAround().filter((call) => !call.isDone && !writesOf(call).hasCertainWrite(joined));
 }
@@ -69,7 +69,8 @@ function refusalOf(
   const lost = calls.find(
     (call) => call.isLost && call.options.whenLost === 'throw' && !writesOf(call).all.includes(CERTAIN_WRITE),
   );
-  // A write in the transaction of a transactional call needs no guard: the lost lock fails that call, and rolls it back.
+  // Allow the write if no lock is lost. Also allow it inside the transaction of a call with `transaction: true`, because losing the lock
+  // rolls that transaction back anyway.
   if (lost === undefined || (sent.joined !== undefined && lost.options.transaction !== false))
     return undefined;
   const earlier = writesOf(lost).all;

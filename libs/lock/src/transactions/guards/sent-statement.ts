@@ -36,7 +36,8 @@ export interface ApplicationTransaction {
   /** When the database transaction began, by `performance.now()`. Set if that is before its {@link transaction} object was created. */
   readonly begunAt?: number;
   /**
-   * The library's `Transaction` object, which can keep a lock held until the commit. Undefined while this transaction has no such object.
+   * The library's object that tracks this database transaction, and keeps locks held until the commit. The library may create that object
+   * only when it is needed, so this is undefined until then.
    */
   readonly transaction?: Transaction | undefined;
   /**
@@ -65,8 +66,10 @@ export function unlessRefused<T>(refusal: Refusal, send: () => Promise<T>): Prom
 export const CERTAIN_WRITE = '';
 
 /**
- * Tells whether a statement writes. Returns {@link CERTAIN_WRITE} if it does, and undefined if it doesn't. A statement such as
- * `SELECT create_order()` writes only if it calls a function that writes. For such a statement, this returns the names in its text.
+ * Tells whether an SQL statement writes. Returns:
+ * - {@link CERTAIN_WRITE} for a statement that always writes, such as an UPDATE;
+ * - the names in the SQL, if the statement writes only if one of them is a writing function, as in `SELECT create_order()`;
+ * - undefined for a statement that doesn't write.
  */
 export function writeOf({
   statement,
@@ -78,8 +81,10 @@ export function writeOf({
 }
 
 /**
- * Queries the database for the stored functions that may write. Resolves to a test that takes what {@link writeOf} has returned for a
- * statement, and tells whether the statement writes. If the database doesn't list its functions, every function counts as writing.
+ * Resolves to a function that tells whether a statement such as `SELECT create_order()` writes. Pass that function the result of {@link
+ * writeOf} for the statement.
+ *
+ * The database is queried for its stored functions that may write. If it gives no list, every stored function is assumed to write.
  */
 export async function loadWriteTest({
   family,

@@ -54,10 +54,16 @@ export class Snapshot {
    * reject where that is impossible.
    */
   isOld = false;
-  /** The keys whose last holder may have written after the snapshot was taken. */
+  /**
+   * The keys that the transaction locked only after it had taken its REPEATABLE READ snapshot. The snapshot may lack what the previous
+   * holder of such a key has written.
+   */
   private lateKeys: Set<string> | undefined;
   private unlockableViews: readonly string[] = [];
-  /** The locked calls around the code that has begun the transaction. Their locks are older than the snapshot. */
+  /**
+   * The locked calls that were already running when this transaction began. They took their locks before the transaction's snapshot, so the
+   * snapshot can't be outdated for them.
+   */
   private readonly outerCalls = callsAround();
 
   /** @param showsSql - whether the database client can send a rewritten SQL text, as {@link admit} returns it. Prisma can't. */
@@ -88,13 +94,15 @@ export class Snapshot {
   }
 
   /**
-   * Checks in the lock table whether another call has held this lock since the transaction took its snapshot. If none has, the snapshot
-   * lacks no write of that lock, and the locked call's reads needn't reject. Call this before the call writes its own token into the table.
+   * Checks whether the transaction's REPEATABLE READ snapshot is safe to read, although it is older than this lock. It is safe if the lock
+   * table shows that no other call has held the lock since the snapshot. Call this before the locked call writes its own token into that
+   * table.
    */
   async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
     if (this.lateKeys?.has(fence.name) !== true) return;
-    // On PostgreSQL, the lock's row in the lock table needn't be compared with the snapshot. If another holder has changed the row since
-    // the snapshot, the server itself rejects this call's write to the row.
+    // Stop rejecting reads for this lock if no other call has held it since the transaction's snapshot. On MySQL and MariaDB, the lock's
+    // row in the lock table shows that. PostgreSQL needs no check: if that row has changed since the snapshot, the server rejects this
+    // call's write to it.
     const mayRefuse = !this.showsSql || this.unlockableViews.length > 0;
     if (this.isPostgres || (mayRefuse && (await this.hasNewestFence(fence, fences))))
       this.lateKeys.delete(fence.name);
@@ -111,12 +119,13 @@ export class Snapshot {
       // no option: for a missing row it locks a gap in the index, and then the inserts of two new keys would deadlock.
       return !mayBePurged && Number((await fences.write([{ ...fence, token: 0 }]))[0]?.['seen']) === 0;
     }
-    // The key's row in the lock table already has this call's token or a newer one, so this same transaction has written the row. The
-    // snapshot's version of the row is then no longer visible, and can't be compared. Assume that the snapshot is outdated.
+    // This transaction has already written the lock's row itself, because the row has this call's token or a newer one. That write hides
+    // the row's earlier version, which would show whether another call has held the lock since the snapshot. To be safe, assume that one
+    // has.
     if (Number(old['token']) >= fence.token) return false;
     const [newest] = await fences.read(`${select} FOR UPDATE SKIP LOCKED`);
-    // The lock's row is unchanged if the snapshot's version equals the newest one. The token alone doesn't show that, because one holder of
-    // the lock may write the same token in several transactions.
+    // No other call has written under this lock if the lock's row in the snapshot equals the newest version of that row. `taken_at` is
+    // compared too, because one holder may write the same token in several transactions.
     return ['token', 'taken_at'].every((column) => Number(newest?.[column]) === Number(old[column]));
   }
 
@@ -129,9 +138,10 @@ export class Snapshot {
   }
 
   /**
-   * Call this with each statement of the transaction, just before it is sent. Returns the text to send.
+   * Keeps a statement from reading rows that are older than the lock. Returns the SQL to send, which may have `LOCK IN SHARE MODE` added.
+   * Call this with each statement of the transaction, just before it is sent.
    *
-   * @throws {LockConfigurationError} the statement could read old versions of rows that the last holder has changed.
+   * @throws {LockConfigurationError} the statement could read old versions of rows that the lock's previous holder has changed.
    */
   admit(sql: string): string {
     this.isTaken ||= MAY_SELECT.test(sql);
@@ -166,9 +176,9 @@ export class Snapshot {
     for (const { label, holds, options } of holders) {
       const key = holds.find(({ granted }) => this.lateKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
-      // The error below can advise taking the lock before the transaction begins. Leave that advice out if the locked call has a
-      // transaction of its own. The user's REPEATABLE READ transaction would then be nested in the call's READ COMMITTED one, which the
-      // library rejects too.
+      // Decides whether the error below advises taking the lock before the transaction begins. That advice doesn't work for a locked call
+      // that has its own transaction. The call's transaction is READ COMMITTED, and the library rejects a REPEATABLE READ transaction
+      // nested in it.
       const hasOwn = Boolean(options.transaction) || holds.some(({ granted }) => granted.lease.transaction);
       const cure = hasOwn ? '' : ', or take the lock before it begins';
       throw this.transaction.level.refuse(
@@ -184,11 +194,11 @@ export class Snapshot {
 }
 
 /**
- * A database may reject a write to a row that has changed since the transaction's snapshot. This switches that check off for the library's
- * own statements, such as those on the lock table. The application's statements keep the check.
+ * Lets the library's own statements, such as those on the lock table, write rows that have changed since the transaction's snapshot. A
+ * database may otherwise reject such a write. The application's statements keep that check.
  *
- * Nothing changes unless the library has seen the read that took the snapshot. Without that, the library doesn't protect the method from
- * old rows, so the database's check must stay.
+ * The statements are returned unchanged if the library has not seen the read that took the snapshot. The database's check is then the only
+ * protection against outdated rows.
  */
 export function pastSnapshot<T extends Statements>(
   statements: T,
@@ -208,8 +218,8 @@ const MAY_READ_ROWS = /\bFROM\b|\b(?!(?:set_config|current_setting|nextval|now|p
 /**
  * Whether the SQL reads the given view, or calls the given stored routine.
  *
- * @param name - a view, or a routine followed by `()`. A routine counts only if it is called, because a column or table may have the same
- *   name.
+ * @param name - a view such as `totals`, or a routine such as `total()`. A routine matches only where the SQL calls it, because a column or
+ *   table may have the same name.
  */
 function usesViewOrRoutine(sql: string, name: string): boolean {
   if (!name.endsWith('()')) return mayRead(sql, name);
@@ -240,8 +250,9 @@ async function unlockableViewsOf(transaction: Transaction): Promise<readonly str
   const closed = new Set((await ask(ASK_ROUTINES)).map((row) => `${String(row['name'])}()`));
   for (const row of await ask(ASK_VIEWS)) {
     const [name, query] = [String(row['name']), String(row['query'])];
-    // Whether the server copies the view into a temporary table, so that `LOCK IN SHARE MODE` can't get the newest rows through it. For a
-    // view with a sum or a group, MariaDB always counts as doing so. MySQL counts only if the view has `ALGORITHM=TEMPTABLE`.
+    // Whether the server copies this view into a temporary table. `LOCK IN SHARE MODE` can't get the newest rows through such a copy. This
+    // is asked for views that aren't updatable, such as those with GROUP BY. MariaDB is assumed to copy them all, and MySQL only those with
+    // `ALGORITHM=TEMPTABLE`.
     const isCopied = async (): Promise<boolean> =>
       Number(row['mariadb']) === 1 ||
       JSON.stringify(await ask(`SHOW CREATE VIEW ${quote(name)}`)).includes('ALGORITHM=TEMPTABLE');

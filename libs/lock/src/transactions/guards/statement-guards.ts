@@ -28,15 +28,19 @@ export function sendGuarded<T>(sent: SentStatement, send: () => Promise<T>): Pro
 }
 
 /**
- * Runs the guards on a statement that is about to enter a transaction's queue, and sends it if they allow it. The guard against writes
- * outside the call's transaction is skipped, because this statement runs inside.
+ * Checks a statement that is about to be queued for a transaction's connection, and sends it if it is allowed. For example, a write may
+ * reject because its lock was lost. Unlike {@link sendGuarded}, this doesn't check for writes outside the transaction, because the
+ * statement runs inside it.
  */
 export function sendToGate<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   if (currentFrame() === undefined) return send();
   return unlessRefused(refusalOfEarlyRelease(sent), () => sendUnlessFirstWrite(sent, send));
 }
 
-/** Checks the COMMIT of a transaction that the application has begun. If this rejects, the caller must roll back. */
+/**
+ * Runs `commit` for a transaction that the application has begun. Rejects instead if that would store the first writes of a locked call
+ * that has lost its lock. The transaction must then be rolled back.
+ */
 export function commitGuarded<T>(
   sent: Omit<SentStatement, 'statement'>,
   commit: () => Promise<T>,

@@ -7,8 +7,10 @@ import type { CallSpec } from '../../core/call/call-spec.js';
 import { levelAround } from '../state/transaction.js';
 
 /**
- * Returns an error if a locked call runs in a transaction whose commit the library can't see, or gets one as an argument. Returns undefined
- * if the call needs no lock of its own until the commit, for example because its lock is shared, or an outer call holds all its keys.
+ * Returns the error for a locked call inside a transaction whose commit the library can't see. The lock would be released before that
+ * commit, and the next holder would read old rows.
+ *
+ * Returns undefined if that does no harm, for example because the lock is shared, or an outer call already holds all the keys.
  */
 export function refusalInUntracked(
   { keys, label, options }: CallSpec,

@@ -14,7 +14,10 @@ export class WriteTracker {
   private readonly kept = new Set<string>();
   /** The writes that were sent, and have no response yet. */
   private running: Map<SentStatement, string> | undefined;
-  /** The writes in the transactions of transactional calls, which may still be rolled back. */
+  /**
+   * The writes that were sent inside the transaction of a call with `transaction: true`, by transaction. They are kept apart from the
+   * stored writes, because they may still be rolled back.
+   */
   private joined: Map<Transaction, Set<string>> | undefined;
 
   get all(): readonly string[] {
@@ -24,8 +27,8 @@ export class WriteTracker {
   }
 
   /**
-   * Whether an unmistakable write, such as an UPDATE, has been stored already, or has been sent in the given transaction. Further writes
-   * then needn't be tracked, because a lost lock rejects only a call's first write.
+   * Whether a definite write, such as an UPDATE, has been stored, or has been sent in the transaction `joined`. After a lost lock, the
+   * library rejects a write only if it would be the locked call's first. So if this is true, further writes needn't be tracked.
    */
   hasCertainWrite(joined: Transaction | undefined): boolean {
     return (
@@ -45,8 +48,8 @@ export class WriteTracker {
   }
 
   /**
-   * Sends a write, and records it for each of the `owners`, which track the writes of a locked call or transaction. The write is not
-   * recorded if the server rejects all of it.
+   * Sends a write, and records it in each of the given trackers. If the server rejects the whole statement, nothing was stored, so the
+   * write is not recorded.
    */
   static async sendFor<T>(
     owners: readonly WriteTracker[],

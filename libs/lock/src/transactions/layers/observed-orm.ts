@@ -21,8 +21,8 @@ import type { ObservedTransaction } from './observed-transaction.js';
  */
 export interface OrmContext {
   /**
-   * Returns the outermost transaction that the running code is in according to the ORM, or a transaction among the locked method's `args`.
-   * Returns `unseen` if there is a transaction, but the library would not learn of its end.
+   * Returns the outermost transaction around the running code, as the ORM reports it, or a transaction that the locked method gets in
+   * `args`. Returns `'unseen'` for a transaction whose end the library can't observe, and undefined if there is no transaction.
    */
   current(args: readonly unknown[]): ObservedTransaction | 'unseen' | undefined;
   leave?<T>(work: () => T): T;
@@ -36,8 +36,8 @@ interface Callback {
 const watched = processGlobal('watched-orms', () => new WeakMap<object, object>());
 
 /**
- * The ORM transactions whose callbacks are around the running code, the outermost first. They have their own async context, because the
- * library's main one shows such a transaction only once a locked call begins in it.
+ * Holds the ORM transactions whose callbacks are around the running code, as in `db.transaction(callback)`, the outermost first. This is a
+ * separate `AsyncLocalStorage`, because a transaction enters the library's main one only when a locked call begins inside it.
  */
 const callbacks = processGlobal('callbacks', () => new AsyncLocalStorage<readonly Callback[] | undefined>());
 
@@ -84,10 +84,10 @@ export class ObservedOrm implements AmbientContext {
   }
 
   /**
-   * Returns a function that ties a locked call to all open transactions of this ORM around the running code. The lock then lasts until they
-   * end. All of them count, because any of them may get the call's writes, or end last.
+   * Returns a function that runs a locked call inside all of this ORM's open transactions around the running code. The call's lock is then
+   * kept until they have all ended, because any of them may get the call's writes.
    *
-   * An event handler is not tied to the transactions of the code that has emitted the event, unless the event contains such a transaction.
+   * An event handler ignores the transactions of the code that has emitted the event, unless the event contains one of them.
    */
   place(args: readonly unknown[], call?: PlacedCall): Placement | undefined {
     if (this.hasLayer) return undefined;

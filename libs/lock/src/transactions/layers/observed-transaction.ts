@@ -123,8 +123,8 @@ export class ObservedTransaction implements ApplicationTransaction {
 
   private async sendEnd<T>(isCommit: boolean, ask: Ask, send: () => Promise<T>): Promise<T> {
     try {
-      // If the COMMIT must not be sent, the library sends the ROLLBACK itself. After a failed COMMIT, the client may return the connection
-      // to its pool without one.
+      // If the check before the COMMIT rejects, as for a lost lock, send a ROLLBACK here. The database client only sees a failed COMMIT,
+      // and might return the connection to its pool with the transaction still open.
       if (isCommit)
         await this.beforeCommit(ask).catch(async (refusal: Error) => {
           this.deferredError = refusal;
@@ -193,18 +193,18 @@ export class ObservedTransaction implements ApplicationTransaction {
    * @throws {LockConfigurationError} the snapshot may be older, and the library can't see the transaction's reads to check each one.
    */
   async noteNewLock(label: string, key: string): Promise<void> {
-    // A failed query for the isolation level is ignored. It means that the transaction is ending or broken, so the call can't read outdated
-    // rows in it anyway.
+    // `hasSnapshot` may query the isolation level. If that query fails, the transaction is ending or broken. The locked call then can't
+    // read outdated rows in it, so the error is ignored.
     if (!(await this.hasSnapshot().catch(() => false))) return;
     if (this.begun.showsReads === true) (this.lateKeys ??= new Set()).add(key);
-    // The transaction's snapshot may be older than the lock, so the call could read outdated rows. That is harmless if the transaction ends
-    // soon, as when its code doesn't await this call. The call then runs after the transaction.
+    // The transaction's snapshot may be older than the lock, so the locked call could read outdated rows. Throw, unless the transaction
+    // ends soon, as it does if its code doesn't await the call. In that case, the call runs safely after the transaction.
     else if ((await this.transaction?.endsSoon()) !== true) throw oldSnapshotError(label, key);
   }
 
   /**
-   * Whether the transaction may have taken a snapshot already. SERIALIZABLE doesn't count, because there the database fails one of two
-   * conflicting transactions.
+   * Whether the transaction uses REPEATABLE READ and may have read already, so that it sees an old snapshot of the rows. False for
+   * SERIALIZABLE, where the database itself fails one of two conflicting transactions.
    */
   private async hasSnapshot(): Promise<boolean> {
     const { family, begun } = this;
@@ -217,8 +217,8 @@ export class ObservedTransaction implements ApplicationTransaction {
   }
 
   /**
-   * Ends the transaction, and resolves when its locks are released. A COMMIT that was seen to succeed counts even if `hasSucceeded` is
-   * false, because a client also reports a failure when a hook throws after the COMMIT.
+   * Ends the transaction, and resolves when its locks are released. If the library has seen the COMMIT succeed, the transaction is recorded
+   * as committed even if `hasSucceeded` is false. That is because a client also reports a failure when a hook throws after the COMMIT.
    */
   end(hasSucceeded: boolean): Promise<void> | undefined {
     this.hasEnded = true;

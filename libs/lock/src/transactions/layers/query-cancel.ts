@@ -47,8 +47,8 @@ export async function cancelRunningQuery(
     }
   };
   cancel().catch(() => undefined);
-  // Waits for the query to end, and for a short pause at least. If cancelling has ended the whole database session, the driver needs that
-  // pause to notice the closed socket before the ROLLBACK is sent.
+  // Before the ROLLBACK is sent, wait for the cancelled query to end, and for at least a short pause. Cancelling may have ended the whole
+  // database session, and the driver needs the pause to notice its closed socket.
   await Promise.all([transaction.drain(), pause(LAST_QUERY_LIMIT_MS)]);
   await underWay;
 }

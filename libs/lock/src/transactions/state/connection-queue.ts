@@ -36,8 +36,8 @@ export interface ConnectionRequest {
    */
   readonly isWithoutLock?: boolean;
   /**
-   * Whether the query may be sent while other queries with this flag run in the same transaction or savepoint, because the database client
-   * puts them in order itself.
+   * Whether this query may be sent without waiting for the running one, because the database client puts its queries in order itself. Both
+   * queries must have this flag, and belong to the same transaction or savepoint.
    */
   readonly sharesSlot?: boolean;
   /** Whether this is a read that may call a function which writes, as in `SELECT create_order()`. */
@@ -45,8 +45,8 @@ export interface ConnectionRequest {
 }
 
 /**
- * Represents one request, such as a query, while it has the transaction's connection. The request may cause further queries, as when a
- * TypeORM subscriber sends one. Those queries count as part of the request, and don't wait for its end.
+ * One request's use of the transaction's connection, such as one running query. That query may cause further queries, as when a TypeORM
+ * subscriber sends one. Those queries share this slot, because the first query can't end before they do.
  */
 export class Slot implements TreeNode {
   readonly kind = 'step';
@@ -89,7 +89,8 @@ interface QueuedRequest extends Wait {
 export class ConnectionQueue {
   readonly root = new Level();
   /**
-   * The newest open savepoint, or the transaction itself if there is none. Its requests get the connection, and those of other code wait.
+   * The newest open savepoint, or the transaction itself if there is none. Queries from the code inside `top` get the connection. Queries
+   * from outside wait, because a rollback of `top` would undo them too.
    */
   top = this.root;
   /** The requests that have the connection. Not a `Set`, which would cost each query a microsecond. */
@@ -100,12 +101,11 @@ export class ConnectionQueue {
    */
   private queued: Map<Level | 'first', Set<QueuedRequest>> | undefined;
   /**
-   * The reads that may have seen the uncommitted writes of a savepoint without a callback, begun in the same locked call. For example, a
-   * method calls `runner.startTransaction()`, updates a table through the runner, and reads that table through a repository.
+   * The reads that may have seen the uncommitted writes of a savepoint without a callback. For example, a locked method calls
+   * `runner.startTransaction()`, updates a table through the runner, and reads that table through a repository.
    *
-   * If the savepoint is rolled back, the method has read values that no longer exist. That may be intended. But perhaps an event listener
-   * has begun the savepoint, and the method knows nothing of it. The library can't tell, so it fails the transaction only if a write to
-   * that table follows.
+   * If the savepoint is rolled back, the method has read values that no longer exist. The library can't tell whether the method expects
+   * that, because an event listener may have begun the savepoint. So it fails the transaction only if a write to that table follows.
    */
   private readsBesideManual: readonly (readonly [reader: Level, savepoint: Level])[] = [];
   /** Whether any request has had to wait for the savepoint of other code: see `Level.wasDelayed`. */
@@ -169,8 +169,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Waits until the request may use the connection. Returns a `Slot`, which the caller must pass to {@link leave} when it is done. Resolves
-   * to undefined if the transaction stops taking requests first ({@link dismiss}).
+   * Waits until a request, such as a query, may use the connection. Returns a `Slot`: pass it to {@link leave} when the request is done.
+   * Resolves to undefined if the transaction stops taking requests first ({@link dismiss}).
    */
   enter(request: ConnectionRequest): Slot | Promise<Slot | undefined> {
     const isFree = this.isBusy
@@ -199,8 +199,8 @@ export class ConnectionQueue {
     if (this.running.at(-1) === slot) this.running.pop();
     else this.running.splice(this.running.indexOf(slot), 1);
     const now = noteProgress(slot.around, -1);
-    // Restarts the clock that measures how long the newest savepoint has been idle. Writes from outside the savepoint wait until that time
-    // is long enough. Queries from outside don't restart the clock, or a loop of such reads would keep those writes waiting for ever.
+    // Restarts the idle clock of the newest savepoint. A write from outside that savepoint waits until the savepoint has been idle for a
+    // while. Queries from outside must not restart the clock, or a loop of outside reads would keep that write waiting for ever.
     const { purpose } = slot.request;
     if (purpose !== 'first' && (!isQuery(purpose) || this.hasRightOfWay(slot.request))) this.idleSince = now;
     this.admitNext();
@@ -220,9 +220,9 @@ export class ConnectionQueue {
   }
 
   /**
-   * Called just before a transaction or savepoint is rolled back. Sends its waiting queries at once, if no lock is involved in them.
-   * Without the library's queue, those queries would have been sent before the ROLLBACK, and undone by it. After the ROLLBACK, their writes
-   * would be stored.
+   * Sends the waiting queries of a transaction or savepoint at once, because its ROLLBACK follows. This applies only to queries that
+   * involve no lock, which should behave as they do without the library's queue. They would then have run before the ROLLBACK, and been
+   * undone. If they ran after it, their writes would be stored.
    */
   flush(level: Level): void {
     if (this.queued === undefined) return;
@@ -242,10 +242,11 @@ export class ConnectionQueue {
   }
 
   /**
-   * Records a query in the open savepoints, so that a later rollback can tell whether it harms the code that has sent the query.
+   * Records which code has sent a query while a savepoint is open. A rollback of that savepoint can then tell whether it undoes the writes
+   * of outside code, or rows that outside code has read.
    *
-   * @param hasLocks - whether the transaction has a lock. If not, a read that runs inside the savepoint of other code may see rows that are
-   *   then rolled back, as it may without the library.
+   * @param hasLocks - whether the transaction has a lock. If not, outside code may read rows that are then rolled back, as it may without
+   *   the library.
    */
   noteQuery(request: ConnectionRequest, hasLocks: boolean, family?: SqlFamily): void {
     if (this.top === this.root) return;
@@ -257,8 +258,10 @@ export class ConnectionQueue {
   }
 
   /**
-   * Whether a write could store values that were rolled back. That is so if code which still runs has read the write's table while a
-   * savepoint without a callback, as from `startTransaction()`, had changed that table, and the savepoint was rolled back since.
+   * Whether a write could store values that were rolled back. That happens in these steps:
+   * 1. A savepoint without a callback, as from `startTransaction()`, changes a table.
+   * 2. Code outside the savepoint reads that table.
+   * 3. The savepoint is rolled back, and `statement` now writes to that table.
    */
   hasReadUndone(statement: Statement): boolean {
     return this.readsBesideManual.some(
@@ -290,8 +293,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * The open savepoints that other code has begun, and whose uncommitted writes this read could see. With `all`, it returns those
-   * savepoints whatever they have written.
+   * Finds the open savepoints whose uncommitted writes this read could see. Savepoints of the reading code itself are left out. With `all`,
+   * the result has every open savepoint of other code, even one without writes.
    */
   private savepointsSeenBy(
     { level: reader, statement = '', frame }: ConnectionRequest,
@@ -316,8 +319,8 @@ export class ConnectionQueue {
   }
 
   /**
-   * Whether a request may use the connection as soon as it is free. Most requests must also wait until the savepoints of other code have
-   * ended. That doesn't apply to the requests of the newest savepoint, or to rollbacks and lock renewals.
+   * Whether a request, such as a query, may use the connection as soon as it is free. That is true for requests from inside the newest
+   * savepoint, for rollbacks, and for lock renewals. Any other request must also wait for that savepoint to end.
    */
   private hasRightOfWay(request: ConnectionRequest): boolean {
     const place = waitGroupOf(request);
@@ -375,8 +378,10 @@ export class ConnectionQueue {
   }
 
   /**
-   * Milliseconds for which the newest savepoint must be idle before a request of other code runs inside it. A request that is part of a
-   * deadlock runs sooner, unless the delay is `Infinity`.
+   * A request from outside the newest savepoint normally waits for that savepoint to end. But if the savepoint stays idle, the request runs
+   * inside it. This returns the necessary idle time, in milliseconds.
+   *
+   * A deadlocked request runs sooner, unless the result is `Infinity`.
    */
   private interleaveDelayOf(request: ConnectionRequest): number {
     const { purpose, statement } = request;
@@ -392,8 +397,9 @@ export class ConnectionQueue {
 }
 
 /**
- * Whether a read locks rows, as with `FOR UPDATE`, and so must wait for the savepoints of other code. Always false if no distributed lock
- * is involved, because such a read should be sent at once, as it is without the library.
+ * Whether a read locks rows, as `SELECT … FOR UPDATE` does. Such a read waits while other code has a savepoint open, because that
+ * savepoint's rollback could release the row locks. Always false if no distributed lock is involved: the read is then sent at once, as it
+ * is without the library.
  */
 function isLockingRead({ statement, isWithoutLock }: ConnectionRequest): boolean {
   return isWithoutLock !== true && typeof statement === 'string' && locksRows(statement);

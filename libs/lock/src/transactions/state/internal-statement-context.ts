@@ -31,8 +31,8 @@ export function internalFrame(): InternalFrame | undefined {
 }
 
 /**
- * Whether the running code was called from inside a statement that is using the transaction's connection, as a query hook is. The
- * transaction can't end before that code does.
+ * Whether the running code was started by a statement that is using the transaction's connection right now, as an ORM's query hook is. The
+ * statement waits for that code, so the transaction can't end before the code does.
  */
 export function hasConnection(): boolean {
   const node = currentFrame()?.node;

@@ -9,18 +9,18 @@ import type { Level } from './transaction-level.js';
 export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * A commit waits for nested locked calls that nobody awaits, such as event listeners. Its timeout restarts whenever such a call ends,
- * because a listener may make several calls in a row, or emit further events.
+ * Limits how often a commit's timeout may restart.
  *
- * This many restarts are allowed for each of the calls that run at once. Without a limit, an endless loop of calls would hold the lock for
- * ever.
+ * A commit waits for nested locked calls that nobody awaits, such as event listeners. Its timeout restarts whenever one of them ends,
+ * because a listener may make several calls in a row. With 3 calls running in parallel, 3 times this many restarts are allowed. Without a
+ * limit, an endless loop of calls would hold the lock for ever.
  */
 const MAX_RESTARTS_PER_CALL = 10;
 
 /**
- * A commit waits for nested locked calls that nobody awaits, such as event listeners. The more of them run at once, the more often its
- * timeout may restart. They are counted during this first part of the wait. Counting only at the very start would miss a listener that
- * reads a row before it makes its locked call.
+ * For how long a commit counts the nested locked calls that it waits for, such as un-awaited event listeners. The more of them run in
+ * parallel, the more often the commit's timeout may restart. A single count at the start of the wait would miss a listener that reads a row
+ * before it makes its locked call.
  */
 const MAX_COUNTING_MS = 10_000;
 
@@ -101,7 +101,10 @@ export class PendingWork {
     return this.items.entries().find(([item, { hasWritten }]) => hasWritten && !item.isDone)?.[0];
   }
 
-  /** An unfinished event listener that can write only in this transaction. After a commit, the listener's writes would reject. */
+  /**
+   * An unfinished event listener that needs this transaction's lock, and so writes in this transaction. If the transaction committed now,
+   * the listener's later writes would reject.
+   */
   get listener(): PendingItem | undefined {
     return this.items.keys().find(({ commitsWithSender, isDone }) => commitsWithSender === true && !isDone);
   }

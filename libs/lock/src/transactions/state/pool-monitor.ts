@@ -3,23 +3,24 @@ import { clearInterval, setInterval, setTimeout } from 'node:timers';
 import { Logger } from '../../utils/logger.js';
 import { startInEmptyContext } from '../../utils/empty-async-context.js';
 
-/** A transactional call, while it has a connection of its own. */
+/** A locked call that has begun a transaction, and so occupies a connection of the pool. */
 export interface ConnectedCall {
   readonly pool: PoolMonitor;
   isOver: boolean;
   hasOutsideWork: boolean;
   /**
-   * Closes the call's connection, to free its place in the pool. Set while the transaction has ended, and only the hooks that run at its
-   * end (**end hooks**) still keep the connection.
+   * Closes the locked call's connection, to make room in the pool. Set only after the call's commit or rollback, while the application's
+   * hooks for that moment (**end hooks**) still keep the connection.
    */
   giveUpConnection?: (() => unknown) | undefined;
   /**
-   * One function for each piece of work that was started by a hook after the call's commit or rollback. Each function tells whether its
-   * work is waiting for a connection.
+   * A hook that runs after the locked call's commit or rollback may start work that needs a second connection. This has one function for
+   * each such piece of work. The function returns true while that work is waiting for the pool.
    */
   hookWaits?: (() => boolean)[] | undefined;
   /**
-   * Milliseconds for which the hooks after the call's commit or rollback have waited for a second connection, while the pool gave out none.
+   * How long a hook that runs after the locked call's commit or rollback has been waiting for a second connection, in milliseconds. It is
+   * reset when the pool gives out a connection.
    */
   hookWaitedMs: number;
 }
@@ -53,7 +54,7 @@ export class PoolMonitor {
   probe: PoolProbe | undefined;
   private statedSize: number | undefined;
   private readonly waitingTransactions = new Set<object>();
-  /** When the transactions that wait for locks may last have filled the pool, by `performance.now()`. */
+  /** The last time at which transactions that wait for locks may have occupied every connection of the pool, by `performance.now()`. */
   private filledAt = -Infinity;
 
   private readonly calls = new Map<object, ConnectedCall>();
@@ -111,8 +112,8 @@ export class PoolMonitor {
   }
 
   /**
-   * Polls the pool's queue to notice a standstill, in which the pool gives no connection to the next waiting request. The duration is
-   * measured by counting the polls instead of reading the clock, so that a pause of the whole process doesn't look like a standstill.
+   * Polls the pool's queue to notice that the pool is stuck: the same request stays first, and gets no connection. The duration comes from
+   * the number of polls, not from the clock, so that a pause of the whole process doesn't look like a stuck pool.
    */
   private watchQueue(pool: PoolProbe): NodeJS.Timeout {
     let last: object | undefined;
@@ -122,9 +123,8 @@ export class PoolMonitor {
       const next = pool.nextRequest();
       stillFor = next !== undefined && next === last ? stillFor + CHECK_INTERVAL_MS : 0;
       last = next;
-      // If the pool is stuck, `checkEndHooks` may close connections to make room. Hold that back while a query is running, because the pool
-      // may only be slow. But hold it back only for `HANG_MS`: the query may be waiting for a row that is locked by code which waits for
-      // the pool.
+      // `checkEndHooks` may close connections to make room in a stuck pool. Skip it while a query is running, because the pool may only be
+      // slow. After `HANG_MS`, run it anyway: that query may be blocked by code which itself waits for the pool.
       const isSlow = stillFor > 0 && stillFor < HANG_MS && pool.runsQuery();
       if (!isSlow) this.checkEndHooks(stillFor > 0, pool.size());
       if (stillFor >= HANG_MS && performance.now() >= this.warnedAt + WARNING_INTERVAL_MS)
@@ -148,7 +148,10 @@ export class PoolMonitor {
       for (const call of waiting) call.giveUpConnection?.();
   }
 
-  /** For a pool whose queue can't be read. Warns if calls may fill the pool, and none of them has made progress for a long time. */
+  /**
+   * Warns if locked calls may have used up the connection pool, and none of them has made progress for a long time. This estimate is for
+   * drivers that don't show the pool's queue.
+   */
   private checkForHang(): void {
     this.timer = undefined;
     if (!this.mayHang) return;
@@ -195,8 +198,9 @@ export class PoolMonitor {
   }
 
   /**
-   * The cause and remedy for the error of a call that has waited for a lock since `time`. Undefined unless transactions that wait for locks
-   * may have filled the pool during that wait.
+   * Returns advice for the error of a call that has waited in vain for a lock since `time`. Transactions that wait for locks keep their
+   * connections, so they can fill the pool and leave none for the lock's holder. Returns undefined if that can't have happened during this
+   * wait.
    */
   adviceSince(time: number): string | undefined {
     this.recordIfFull();
@@ -219,15 +223,19 @@ const CLS_CLIENT_ADVICE =
 const CHECK_INTERVAL_MS = 100;
 
 /**
- * How long the pool may give out no connection, before calls close their own connections so that their hooks after the commit or rollback
- * can get one. This limit applies if such calls have most of the pool. It is short, because a burst of calls stops the pool several times,
- * and all stops must fit into the default `waitTime` of 5 s.
+ * A time limit for breaking a deadlock on the connection pool. After its commit or rollback, a locked call keeps its connection while the
+ * application's hooks run, and a hook may need a second one. If the pool is stuck for this long, such calls close their own connections.
+ *
+ * This short limit applies if those calls have most of the pool. A burst of calls gets stuck several times, and must still finish within
+ * the default `waitTime` of 5 s.
  */
 const STANDSTILL_OF_HOOKS_MS = 1_000;
 
 /**
- * How long the pool may give out no connection, before calls close their own connections so that their hooks after the commit or rollback
- * can get one. This longer limit applies if other code has most of the pool, because that code may only be slow.
+ * A time limit for breaking a deadlock on the connection pool. After its commit or rollback, a locked call keeps its connection while the
+ * application's hooks run, and a hook may need a second one. If the pool is stuck for this long, such calls close their own connections.
+ *
+ * This longer limit applies if other code has most of the pool, because that code may only be slow.
  */
 const STANDSTILL_MS = 3_000;
 

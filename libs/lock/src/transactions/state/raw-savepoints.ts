@@ -21,7 +21,8 @@ const STATEMENT = /^(SAVEPOINT|RELEASE|ROLLBACK)\b(?:\s+(?:WORK|TRANSACTION|TO|S
  * Tracks the savepoints that the application begins with its own SQL on PostgreSQL, as in `query('SAVEPOINT mine')`. If a query fails
  * inside one, the transaction keeps its locks, and can go on after a ROLLBACK TO.
  *
- * A savepoint counts only if it began after the newest lock was taken in the database, and outside all of the library's savepoints.
+ * Two kinds of savepoint are not tracked: those that began before the newest lock was taken in the database, and those inside a savepoint
+ * of the library.
  */
 export class RawSavepoints {
   /** Whether a query has failed in the newest savepoint of the application's own SQL, so that PostgreSQL expects a ROLLBACK TO. */

@@ -29,8 +29,8 @@ interface Owner {
 }
 
 /**
- * Begins and ends the savepoints of one transaction in the database. `Transaction` decides when, so the caller of each method already has
- * the connection.
+ * Begins and ends the savepoints of one transaction in the database. The methods send their SQL at once, because `Transaction` has waited
+ * for the connection to be free before it calls them.
  */
 export class SavepointStack {
   private count = 0;

@@ -2,11 +2,13 @@
 import { AsyncResource } from 'node:async_hooks';
 import { currentFrame, runAt } from '../../core/call-tree/frames.js';
 
-/** An open savepoint. The caller of `release` and `rollBack` already has the connection. */
+/** An open savepoint. `release` and `rollBack` send their SQL at once, so call them only while no other statement uses the connection. */
 export interface Savepoint {
   /**
-   * Whether the database client has begun the savepoint, as in `tx.transaction(callback)`, and not the library's own SQL. Such a savepoint
-   * counts as rolled back if its release fails. It also needs a rollback of its own before an outer savepoint is rolled back.
+   * True if the database client has begun the savepoint, as in `tx.transaction(callback)`. False if the library has sent the SAVEPOINT.
+   *
+   * A client's savepoint is treated as rolled back if its RELEASE fails. It must also be rolled back separately, before any savepoint
+   * around it.
    */
   readonly isOfClient: boolean;
   /** Runs the work of the savepoint. */

@@ -83,7 +83,10 @@ interface FailureInfo {
 }
 
 export class Ending {
-  /** Why the server no longer has the transaction. Unlike `Transaction.failure`, this is also set if the loss comes during the commit. */
+  /**
+   * Set if the database server has ended the transaction by itself, as after a deadlock or a broken connection. Unlike
+   * `Transaction.failure`, this is also set if that happens during the commit.
+   */
   loss: LockLostError | undefined;
   /**
    * Whether the transaction's writes may be stored although the transaction has failed. That happens if a statement such as a procedure has
@@ -182,9 +185,10 @@ export class Ending {
   /** The step before the COMMIT. Waits for un-awaited work, and closes the transaction to new work. Rejects if it must not be committed. */
   prepare(): Promise<void> {
     const { transaction } = this;
-    // Rejects if the transaction was rolled back. The exception is a transaction that PostgreSQL has aborted, and that contains no call
-    // with `transaction: true`. An earlier `prepare` has only marked that one as rolled back (see `failCheck`). Its COMMIT is still sent,
-    // as it would be without the library.
+    // Rejects the COMMIT of a transaction that is marked as rolled back.
+    //
+    // One exception: PostgreSQL has aborted a transaction that contains no call with `transaction: true`. `failCheck` has then set the mark
+    // without sending a ROLLBACK. That COMMIT is still sent, as it would be without the library.
     if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
       return Promise.reject(this.explain(transaction.failure ?? transaction.refusal()));
     return (this.preparing ??= this.sealAndCheck());
@@ -255,8 +259,8 @@ export class Ending {
   }
 
   /**
-   * Sends the ROLLBACK once no query is running. `Transaction.end`, which releases the locks, is called afterwards, or first if the
-   * database client's adapter sets `releasesBeforeRollback`.
+   * Sends the ROLLBACK once no query is running, and then releases the transaction's locks. If the ORM's adapter sets
+   * `releasesBeforeRollback`, the release starts before the ROLLBACK instead.
    *
    * @param isInsideQuery - whether a running query awaits this rollback, so that the rollback must not wait for that query
    */
@@ -280,8 +284,8 @@ export class Ending {
   }
 
   /**
-   * Called when a statement has failed, while the statement still has the connection. Finds out whether the failure has ended the
-   * transaction in the server. If so, the transaction counts as lost.
+   * Finds out whether a failed statement has made the server end the transaction. If so, the transaction fails with a `LockLostError`. Call
+   * this before the next statement gets the connection.
    */
   async handleFailedStatement(error: unknown, family: SqlFamily, info: FailureInfo): Promise<void> {
     const { transaction } = this;
@@ -380,8 +384,8 @@ export class Ending {
   }
 
   /**
-   * Adds "rolled back" to the message of a `LockLostError`, if the rollback is certain. This handles only transactions that the application
-   * has begun. A locked call may have begun several transactions, so for those, `TransactionsOfCall.explain` adds the words.
+   * Adds "rolled back" to the message of a `LockLostError`, if the library knows that nothing was stored. This is only for a transaction
+   * that the application has begun. A locked call may begin several transactions, so `TransactionsOfCall.explain` checks them together.
    */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;

@@ -10,14 +10,18 @@ import { namesIn, type SqlFamily } from '../../sql/sql-text-analysis.js';
 import { effectOf, mayReadFrom, tablesWrittenBy } from '../../sql/statement-effects.js';
 import type { Savepoint } from './savepoint.js';
 
-/** A function that begins the database savepoint for a new `Level` object. The caller already has the connection. */
+/**
+ * A function that begins a savepoint in the database. `level` is the object that will track the savepoint. The function sends its SQL at
+ * once, because the connection is already reserved for it.
+ */
 export type SavepointMaker = (level: Level) => Promise<Savepoint>;
 
 /**
- * A transaction, or a savepoint in it.
+ * Tracks a transaction, or one savepoint in it.
  *
- * `parent` is the level whose code has begun this one. `enclosing` is the level that had the connection at that time, and so the level
- * around this one in the database. The two differ if this savepoint was interleaved into that of other code: see `ConnectionQueue`.
+ * A savepoint has two outer levels, which are usually the same. `parent` is the transaction or savepoint whose code has begun it.
+ * `enclosing` is the one around it in the database. They differ if this savepoint had to begin inside an open savepoint of parallel code:
+ * see `ConnectionQueue`.
  */
 export class Level implements TreeNode {
   readonly kind = 'transaction';
@@ -25,8 +29,8 @@ export class Level implements TreeNode {
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /**
-   * The innermost locked call around the code that has begun this transaction or savepoint. Undefined for a transaction that the
-   * application has begun.
+   * The locked call that has begun this transaction or savepoint, or whose method has. With nested calls, it is the innermost one.
+   * Undefined for a top-level transaction that the application has begun.
    */
   call: CallNode | undefined;
   /**
@@ -45,11 +49,11 @@ export class Level implements TreeNode {
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /**
-   * Whether the library ignores this transaction from now on, because the application has begun and ended it without any lock. Later work
-   * from the transaction's code then runs as if outside any transaction, even after a rollback.
+   * Whether the library ignores this transaction, because the application has begun and ended it without any lock. A query that its code
+   * sends later then runs as if outside any transaction, even after a rollback.
    *
-   * The flag stays false if that later work must be rejected. That is so if a savepoint {@link isOrphan}, or if the transaction was rolled
-   * back after some of its code {@link wasDelayed}.
+   * The flag stays false if such late writes must reject: after a savepoint was rolled back from outside ({@link isOrphan}), or after the
+   * library's queue has delayed a query past the rollback ({@link wasDelayed}).
    */
   isForgotten = false;
   /**
@@ -67,8 +71,10 @@ export class Level implements TreeNode {
    */
   deferredError: Error | undefined;
   /**
-   * Whether a query from code outside this savepoint has stopped waiting for the savepoint's end, and has run inside it. Further outside
-   * queries then needn't wait. A harmless read doesn't set the flag, and neither does a request that was admitted early to end a deadlock.
+   * Queries from outside this savepoint normally wait for its end. This is true once such a query has given up waiting, and has run inside
+   * the savepoint. Further outside queries then don't wait.
+   *
+   * The flag isn't set by a read that a rollback can't harm, or by a request that ran early to end a deadlock.
    */
   hasInterleavedWork = false;
   /**
@@ -78,17 +84,22 @@ export class Level implements TreeNode {
   ownsSettings = false;
   /** The transaction or savepoint whose session settings, such as a tenant, this savepoint inherits. Undefined if that is its parent. */
   settingsFrom: Level | undefined;
-  /** Whether a write in this savepoint has done more than change a session setting. Always false for the transaction itself. */
+  /**
+   * Whether a statement in this savepoint may have written rows. A statement that only changes a session setting doesn't set this flag.
+   * Always false for the transaction itself.
+   */
   hasStored = false;
   /**
-   * What has become of the rows that the code in this transaction or savepoint has written, also in inner savepoints that have ended.
-   * `undone` means that rows were written, and all of them were rolled back.
+   * Whether the code in this transaction or savepoint has written rows, including those of inner savepoints that have ended:
+   * - `none`: it has written none.
+   * - `undone`: it has written rows, and all of them were rolled back.
+   * - `written`: some of its rows were not rolled back.
    */
   rows: 'none' | 'undone' | 'written' = 'none';
   private readonly root: Level;
   /**
-   * The transaction and savepoints whose code a rollback of this savepoint would harm: it would undo their writes, or rows that they have
-   * read.
+   * The code outside this savepoint that a rollback would harm, listed by its transaction or savepoint. That code has written inside this
+   * savepoint, or has read rows that were written here.
    */
   private dependents: Set<Level> | undefined;
   /**
@@ -97,12 +108,10 @@ export class Level implements TreeNode {
    */
   private tables: Set<string | undefined> | undefined;
   /**
-   * The reads that ran inside this savepoint, grouped by the transaction or savepoint whose code sent them. A read such as `SELECT
-   * create_order()` may have written, which matters at a rollback. So the names in its text are kept ({@link namesIn}), to look the
-   * functions up later.
+   * The SELECTs that ran inside this savepoint, grouped by the transaction or savepoint whose code sent them. `SELECT create_order()` may
+   * have written, so a rollback must check which functions they call. Only the names in each SELECT are kept for that ({@link namesIn}).
    *
-   * If the transaction has no lock, only the reads of code outside the savepoint are recorded. Nothing is recorded for the transaction
-   * itself.
+   * Without a lock, only SELECTs from outside the savepoint are recorded. Nothing is recorded for the transaction itself.
    */
   private reads: Map<Level, Set<string>> | undefined;
 
@@ -131,17 +140,18 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether the library has caused this code to outlive its rollback, so that the code's later writes must reject. That happens in two
-   * ways. The savepoint was rolled back from outside, unknown to its code ({@link isOrphan}). Or the library's queue has delayed queries
-   * that would otherwise have run before the rollback.
+   * Whether the code in this transaction or savepoint still runs after its rollback, because of the library. That code's later writes must
+   * reject. There are two causes:
+   * - The savepoint was rolled back from outside, and its code doesn't know ({@link isOrphan}).
+   * - The library's queue has delayed queries that would otherwise have run before the rollback.
    */
   get isCutOff(): boolean {
     return this.isOrphan || (this.wasDelayed && this.isUndone) || this.parent?.isCutOff === true;
   }
 
   /**
-   * Where the queries of this savepoint's code run: in this savepoint while it is open, and afterwards in the nearest open savepoint or
-   * transaction around it.
+   * The savepoint or transaction in which a query runs, if this savepoint's code sends it now. That is this savepoint while it is open, and
+   * afterwards the nearest open one around it.
    */
   get effective(): Level {
     return this.parent === undefined || (this.state === 'open' && !this.isUndone)
@@ -180,12 +190,13 @@ export class Level implements TreeNode {
   }
 
   /**
-   * The SELECTs to examine when this savepoint is rolled back. If one of them has written through a function, as `SELECT create_order()`
-   * may, the rollback harms code outside the savepoint. Either the SELECT came from that code, which loses its write. Or the SELECT is the
-   * savepoint's own, and outside code may have read what it wrote.
+   * The SELECTs that must be checked for hidden writes when this savepoint is rolled back. `SELECT create_order()` may write, and undoing
+   * that write can harm code outside the savepoint in two ways:
+   * - Outside code has sent the SELECT, and loses its write.
+   * - The savepoint's code has sent the SELECT, and outside code has read what it wrote.
    *
-   * The second case is ignored for a savepoint without a callback, as from `startTransaction()`. The library can't tell which code belongs
-   * to such a savepoint. So it doesn't notice if a repository has read a function's write that a query runner then rolls back.
+   * The second harm goes unnoticed in a savepoint without a callback, as from `startTransaction()`, because the library can't tell which
+   * code belongs to it.
    */
   get possiblyWritingReads(): readonly string[] {
     const all = [...(this.reads ?? [])];

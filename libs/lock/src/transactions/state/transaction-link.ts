@@ -7,18 +7,21 @@ import type { RawLevels } from './raw-savepoints.js';
 import type { TransactionSource } from './transaction-source.js';
 
 /**
- * The parts of a commit or rollback that differ between database clients. The class `Ending` runs the commit or rollback, and uses these.
- * All members are absent if the client sends its statements without the library.
+ * The steps of a commit or rollback that differ between database clients. The class `Ending` calls them. All are optional, because some
+ * clients commit and roll back without the library.
  */
 interface EndingSteps {
   /**
-   * The kind of database. It is set only once a transactional call or a lock of `typeormLock()` is in the transaction, even if no fencing
-   * token is written. From then on, the library rejects any statement of the application that would end the transaction, such as COMMIT.
+   * The kind of database, such as `postgres`. It stays undefined until a call with `transaction: true` or a lock of `typeormLock()` is in
+   * the transaction. Once it is set, the library rejects the application's statements that would end the transaction, such as a raw COMMIT.
    */
   readonly lockedFamily?: SqlFamily | undefined;
   /** The name of the lock's strategy, for errors. */
   readonly strategy?: string | undefined;
-  /** Whether the COMMIT is sent without waiting for un-awaited work, because the transaction's queries don't pass the queue. */
+  /**
+   * Normally a COMMIT first waits for the queries that the application hasn't awaited. If this is true, the COMMIT is sent at once, because
+   * the library doesn't queue this transaction's queries.
+   */
   readonly commitsAtOnce?: boolean;
   /** Whether the application has sent its COMMIT or ROLLBACK. Undefined if the ORM's adapter can't tell. */
   readonly isEndedByApplication?: boolean;
@@ -31,11 +34,14 @@ interface EndingSteps {
    * there. If the method is absent or returns undefined, the library simply waits for the query.
    */
   drain?(isCommit: boolean): Promise<unknown> | undefined;
-  /** Queries the database whether the transaction is open, and rejects if it is not. The caller already has the connection. */
+  /**
+   * Asks the database whether the transaction is open, and rejects if it is not. The query skips the queue, because the connection is
+   * already reserved for it.
+   */
   checkOpen?(): Promise<unknown> | undefined;
   /**
-   * Called just before the COMMIT, and rejects if the transaction is no longer open. This is for database clients that hide the COMMIT's
-   * response, which would show that the server has rolled back instead.
+   * Called just before the COMMIT, and rejects if the transaction is no longer open. A server may answer a COMMIT by rolling back, and only
+   * its response shows that. This check is for database clients that hide the response.
    */
   checkBeforeCommit?(): Promise<unknown> | undefined;
   /** Called by `Transaction.fail`. Rolls back at once, although the transaction's code may still run. */
@@ -55,17 +61,23 @@ export interface Link extends EndingSteps, MethodHooks {
   readonly kind?: string;
   readonly begunBy: 'lock' | 'application';
   /**
-   * The library's state for the data source that the transaction was begun on. A query looks for a transaction with its own data source.
-   * Undefined if a custom strategy runs the real transaction, so that the library can't see it: see `TransactionsOfCall`.
+   * The library's state for the data source on which the transaction was begun. It lets a query find the transaction of its own data
+   * source. Undefined if a custom strategy runs the transaction, out of the library's sight: see `TransactionsOfCall`.
    */
   readonly source?: TransactionSource;
   /** The kind of database. Undefined if the library sees none of the transaction's queries. */
   readonly family?: SqlFamily | undefined;
-  /** Whether the library sees the transaction's own queries, but not those that the transaction's code sends on other connections. */
+  /**
+   * Whether the library can't see the queries that this transaction's code sends on other connections. Such a query may hang unnoticed, so
+   * the library then warns if the transaction stays idle for long.
+   */
   readonly hidesOutsideQueries?: boolean;
   /** Whether the transaction's queries must run one at a time even without a lock. */
   readonly needsOrder?: boolean;
-  /** Sends a statement of the library at once, without the queue. The caller already has the connection. */
+  /**
+   * Sends one of the library's own statements at once, without queueing it. Call this only while the connection is reserved for that
+   * statement.
+   */
   send?(sql: string): Promise<unknown>;
   /** Whether all code gets this transaction's connection, as in a test that runs in one transaction and rolls it back at the end. */
   readonly isOfTest?: boolean;
@@ -84,22 +96,25 @@ export interface Link extends EndingSteps, MethodHooks {
   nextSavepoint?(): SavepointMaker | undefined;
   /** Rejects if the database would reject a RELEASE of the newest savepoint. */
   checkSavepoint?(): Promise<unknown> | undefined;
-  /** Called just before a savepoint is released, for a last statement inside it. The caller already has the connection. */
+  /**
+   * Called just before a savepoint is released, so that the ORM's adapter can send a last statement inside it. The connection is already
+   * reserved for that statement.
+   */
   beforeRelease?(level: Level): Promise<unknown> | undefined;
   /** Called when a savepoint was released or rolled back. */
   savepointEnded?(): void;
   /** Called after {@link savepointEnded}, if the savepoint was rolled back. */
   savepointUndone?(): void;
   /**
-   * Whether the library that began the transaction hides it from the running code, as `typeorm-transactional` does for `NOT_SUPPORTED`. The
-   * result is reliable only from one microtask after the begin.
+   * Whether the running code must not use this transaction, because the package that began it has suspended it. `typeorm-transactional`
+   * does that for `Propagation.NOT_SUPPORTED`. In the first microtask after the begin, the result is not yet reliable.
    */
   isSuspended?: (() => boolean) | undefined;
   /** Called when the running call requests a lock in the transaction. */
   expectLock?(key: string): void;
   /**
-   * Whether one of the values, such as the arguments of an event handler, is a `tx` or entity manager of this transaction: see
-   * `TransactionScope.isAmong`.
+   * Whether one of the values is a `tx` or entity manager of this transaction. For example, an event may pass the transaction to its
+   * handler: see `TransactionScope.isAmong`.
    */
   isAmong?(values: readonly unknown[]): boolean | undefined;
   /**

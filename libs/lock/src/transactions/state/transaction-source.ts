@@ -69,14 +69,14 @@ export class TransactionSource {
   private readonly warnings = new Set<string>();
   private tenants: { readonly catalog: TenantCatalog; readonly until: number } | undefined;
   /**
-   * Set while one call queries the database for its tenant settings ({@link tenantCatalog}). Resolves when another call may send that
-   * query.
+   * Keeps several calls from loading {@link tenantCatalog} at once, the list of session settings that may hold a tenant. Set while one call
+   * is loading it. Resolves when that query has ended or taken too long.
    */
   private catalogQuery: Promise<unknown> | undefined;
 
   /**
-   * Whether the database client reports that the running code is in no transaction. The library's own async context may still show one,
-   * which then doesn't count.
+   * Whether the database client reports that the running code is in no transaction. If so, the library ignores any transaction that its own
+   * async context still shows.
    */
   get isSuspended(): boolean {
     return false;

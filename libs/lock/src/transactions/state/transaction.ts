@@ -84,8 +84,8 @@ interface SavepointOptions {
 }
 
 /**
- * Finds the innermost transaction or savepoint around the running code. Those that are committed, or have ended without a lock, are skipped
- * (`Level.isOver`). With a `source`, only those of that data source count.
+ * Finds the innermost transaction or savepoint around the running code. It skips those that are committed, or have ended without ever
+ * having a lock (`Level.isOver`). With a `source`, it also skips those of other data sources.
  */
 export function levelAround(source?: TransactionSource, innermost = currentFrame()): LevelFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
@@ -96,8 +96,8 @@ export function levelAround(source?: TransactionSource, innermost = currentFrame
 }
 
 /**
- * Lists the transactions and savepoints around the running code, the innermost first, skipping the same ones as {@link levelAround}. With a
- * `source`, only those of that data source count.
+ * Lists the transactions and savepoints around the running code, the innermost first. It skips those that are committed, or have ended
+ * without ever having a lock. With a `source`, it also skips those of other data sources.
  */
 export function levelsAround(source?: TransactionSource): readonly LevelFrame[] {
   const levels: LevelFrame[] = [];
@@ -230,12 +230,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether the library steps in when a query or call arrives after its transaction or savepoint has ended, for example by rejecting a
-   * write after a rollback.
+   * Whether the library handles **late work**: a query or call that arrives after its transaction or savepoint has ended. For example, it
+   * rejects a write after a rollback. If false, the database client handles late work as it does without the library.
    *
-   * It does so if a lock is involved. It also does so if the library itself has failed the transaction, or has made the code outlive a
-   * rollback (`Level.isCutOff`). That code doesn't know of the rollback, so only its remaining writes would be stored. In all other cases,
-   * the database client handles the work as it does without the library.
+   * This is true if a lock is involved. It is also true if the library itself has failed the transaction, or has let code run on after a
+   * rollback (`Level.isCutOff`). That code doesn't know of the rollback, so only the rest of its writes would be stored.
    */
   hasLateWorkRules(level = this.level): boolean {
     return (
@@ -279,13 +278,14 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * For how many milliseconds the transaction has sent no query. A long pause causes a warning, because the method may hang on a query that
-   * it has sent on another connection. Undefined if the transaction is not open, or if the library can see such queries directly.
+   * For how many milliseconds the transaction has been idle. The library warns of a long pause, because the locked method may be stuck in a
+   * query on another connection. Undefined if the transaction is not open, or if the library can watch those other queries directly.
    */
   get stalledFor(): number | undefined {
     if (this.link.hidesOutsideQueries !== true || !this.isOpen) return undefined;
-    // Two kinds of pause don't count as a stall, because each has its own warning. The code may be waiting for a lock. Or a savepoint
-    // without a callback, as from `startTransaction()`, may be waiting for another such savepoint to end.
+    // Report no idle time for two kinds of pause, because each has its own warning:
+    // - The transaction's code is waiting for a lock.
+    // - A savepoint without a callback, as from `startTransaction()`, is waiting for another such savepoint to end.
     const waitsForLock = [...(this.root.waits ?? [])].some(({ atStore }) => atStore !== undefined);
     return this.isBusy || waitsForLock || this.queue.hasSecondManual
       ? 0
@@ -341,8 +341,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Runs work in an async context that puts it inside this transaction. The work gets the savepoint `wanted`. By default, it stays in the
-   * savepoint that the running code is in, if any.
+   * Runs `work` inside this transaction, by recording the transaction in the async context. `wanted` is the savepoint in which `work` runs.
+   * By default, that is the savepoint of the running code, if it is in one.
    */
   enter<T>(work: () => T, joinsAllQueries = false, wanted?: Level): T {
     const around = this.frame;
@@ -388,9 +388,8 @@ export class Transaction implements TransactionScope {
       if (typeof statement === 'string' && this.refusesWrites(level))
         return this.stack.withoutWrites(() => inside(slot));
       // Fails the transaction if this write could store values that were rolled back. For example, a method calls
-      // `runner.startTransaction()`, updates a row, reads the row through a repository, and rolls the runner back. That alone only logs a
-      // warning, but now the method writes to the same table. Neither the warning nor this check notices all rows that a function has
-      // written inside a `SELECT`.
+      // `runner.startTransaction()`, updates a row, reads the row through a repository, and rolls the runner back. Now the method writes to
+      // the same table, perhaps with the value that it has read. The check can miss rows that a function has written inside a `SELECT`.
       if (purpose === 'write' && this.queue.hasReadUndone(statement)) {
         const { manual, useCallback, handle } = this.wording;
         this.fail(
@@ -410,9 +409,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Sets `request.mayWrite` for a SELECT that calls a function, as in `SELECT create_order()`. The flag decides how long the SELECT waits
-   * while other code has a savepoint open: a write waits longer than a read. The flag is true until the database's list of writing
-   * functions shows that the SELECT calls none of them.
+   * Finds out whether a SELECT may write through a function, as in `SELECT create_order()`, and sets `request.mayWrite`. While other code
+   * has a savepoint open, a write must wait longer than a read. The SELECT is treated as a write until the database has listed its writing
+   * functions.
    */
   private classifyRead(request: ConnectionRequest, sql: string): void {
     const known = this.link.source?.functions;
@@ -456,8 +455,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Sends statements that change no data, such as a lock's renewal, ahead of all waiting queries. If such a statement is running, the
-   * COMMIT waits for it. If the statement is still queued at {@link seal}, it rejects.
+   * Sends urgent statements that change no data, such as a lock's renewal, ahead of all waiting queries. The COMMIT waits for such a
+   * statement if it is already running. A statement that is still queued when the commit begins ({@link seal}) rejects.
    */
   sendFirst<T>(send: () => Promise<T>): Promise<T> {
     const request: ConnectionRequest = {
@@ -469,8 +468,10 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Waits in the queue for the transaction's connection, and then calls `inside`. If the transaction ends first, this calls `late` instead.
-   * It throws if the request is not allowed after a rollback, as a write isn't: see {@link refuses}.
+   * Queues a request, such as a query, for the transaction's connection. There are three outcomes:
+   * - The connection becomes free, and `inside` runs.
+   * - The transaction ends first, and `late` runs.
+   * - The request is not allowed after a rollback, as with a write, and this rejects: see {@link refuses}.
    */
   private async dispatch<T>(
     request: ConnectionRequest,
@@ -478,9 +479,9 @@ export class Transaction implements TransactionScope {
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    // Whether the request may still run after a rollback, provided that no lock is involved. Queries may, as they do without the library. A
-    // new savepoint may only if it is requested after the rollback. One that was requested earlier belongs to the failed work, which is why
-    // this is decided before waiting for the connection.
+    // `mayBeLate` lets a request run after a rollback if no lock is involved, as it would without the library. That applies to any query,
+    // and to a new savepoint that is requested after the rollback. A savepoint that was requested before the rollback belongs to the failed
+    // work, so this is decided before the wait for the connection.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
     if (this.admits(request, mayBeLate)) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
@@ -515,9 +516,10 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether a request may still run in the transaction. Normally the transaction must be open. The exception is a query that another
-   * running query awaits, as in an extension of Prisma. It may run even while the commit waits for the outer query, which could otherwise
-   * never end.
+   * Whether a request, such as a query, may still run in the transaction. Normally the transaction must be open.
+   *
+   * One exception: a running query may await a second query, as in a Prisma extension. The second query may run even after the commit has
+   * begun, because the commit waits for the first one.
    */
   private admits(request: ConnectionRequest, mayBeLate: boolean): boolean {
     const isInTime =
@@ -526,8 +528,10 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Whether a request, such as a write, must reject because its transaction or savepoint was rolled back. A read or a rollback is always
-   * allowed. With `mayBeLate`, the request rejects only if {@link refusesWrites} says so.
+   * Whether a request, such as a write, must reject because its transaction or savepoint was rolled back. Reads and rollbacks never reject.
+   *
+   * @param mayBeLate - lets the request pass if the library has no reason to step in, as when no lock is involved: see {@link
+   *   refusesWrites}
    */
   private refuses({ purpose, level }: ConnectionRequest, mayBeLate: boolean): boolean {
     return (
@@ -535,7 +539,10 @@ export class Transaction implements TransactionScope {
     );
   }
 
-  /** Makes the commit wait for the nested locked calls that the running code is inside, in case their callers don't await them. */
+  /**
+   * Makes the commit wait for the nested locked calls around the running code. Otherwise the transaction could commit in the middle of a
+   * nested call that nobody awaits.
+   */
   waitForRunningCalls(hasWritten = false): void {
     this.isSettled = false;
     const calls: CallNode[] = [];
@@ -596,11 +603,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Releases a call's savepoint and begins it again, just before the call's method runs.
+   * Releases the savepoint of a nested locked call and begins it again, just before the call's method runs. The savepoint's rollback then
+   * undoes only that method's writes.
    *
-   * In `Promise.all([this.sell(1), this.sell(1)])`, the second call may have begun its savepoint before it waits for the first call to
-   * finish with the key. The writes of the first call then run inside that savepoint. If the second call fails, its rollback must not undo
-   * them.
+   * In `Promise.all([this.sell(1), this.sell(1)])`, call B may begin its savepoint, and then wait for call A to finish with the key. A's
+   * writes run inside B's savepoint meanwhile. If B fails, its rollback must not undo them.
    */
   async restart(level: Level): Promise<void> {
     if (level.enclosing === undefined || !level.mayHaveWrites) return;
@@ -631,8 +638,8 @@ export class Transaction implements TransactionScope {
       const left = deadline - performance.now();
       if (left <= 0) break;
       if (this.queue.hasWorkIn(level) || this.pendingWork?.hasOperationIn(level)) await this.nextChange(left);
-      // No work is pending. Still, stop waiting only if no query has run during the two ticks of the event loop above. On a busy machine,
-      // an inner savepoint can finish a whole query in that time, and be just about to request its RELEASE.
+      // No work is pending. Stop waiting, unless a query has run during the short pause above. On a busy machine, an inner savepoint can
+      // finish a whole query in that pause, and be just about to request its RELEASE.
       else if (level.activeAt === activeAt) break;
     }
     level.isFailing = false;
@@ -677,8 +684,8 @@ export class Transaction implements TransactionScope {
       await this.release(level, result);
       return result;
     } catch (error) {
-      // Waits for the savepoint's un-awaited queries before the rollback. This is skipped for the savepoint of a locked call
-      // (`joinsAllQueries`), because such a call has already waited, before it let its event listeners start.
+      // Waits for the savepoint's un-awaited queries before the rollback. The savepoint of a locked call (`joinsAllQueries`) skips this,
+      // because the call has already waited for those queries.
       if (!joinsAllQueries) await this.beforeRollback(level);
       await this.undo(level, error);
       return savepoint.resultAfterFailure(error) as Promise<T>;
@@ -689,8 +696,8 @@ export class Transaction implements TransactionScope {
    * Runs the method of a call with `transaction: true` in a savepoint, so that the method's writes are undone if it throws. No savepoint is
    * needed if the call has begun this transaction, or already has a savepoint in it.
    *
-   * If nobody awaits the call, the transaction may have committed by now. Then `afresh` runs instead, which takes the lock again and uses a
-   * new transaction.
+   * @param afresh - runs instead of `work` if the transaction has already committed, as it may if nobody awaits the call. It takes the lock
+   *   again, and uses a new transaction.
    */
   runCall<T>(
     work: () => Promise<T>,
@@ -724,8 +731,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Resolves to whether the transaction ends within {@link MAX_END_WAIT_MS}. If it doesn't, the caller assumes that the transaction's code
-   * awaits the running code.
+   * Waits for the transaction to end, for {@link MAX_END_WAIT_MS} at most. Resolves to true if it has ended. False suggests that the
+   * transaction can't end, because its code awaits the code that is waiting here.
    */
   endsSoon(): Promise<boolean> {
     if (!this.isOpen) return this.decided().then(() => true);
@@ -748,8 +755,8 @@ export class Transaction implements TransactionScope {
 
   async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
     // Collects the open savepoints that the locked call has begun without a callback, as by `startTransaction()`. The library can't tell
-    // whether the running code belongs to such a savepoint. So if one of them is rolled back, this method reports that it doesn't know
-    // whether the code's writes were stored.
+    // whether the running code belongs to one of them. So if one is rolled back, it is unknown whether that code's writes were stored, and
+    // the result is a `doubt`.
     const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
     const own = isLevel(node) ? node : this.root;
     const levels = [own, this.root, ...manual];
@@ -757,8 +764,9 @@ export class Transaction implements TransactionScope {
     const [isKept, isCommitted, ...areManualKept] = await Promise.all(
       levels.map(({ ended }) => ended.promise),
     );
-    // Checks whether the code's writes were rolled back. A savepoint that was released is still undone if an outer savepoint is rolled
-    // back. `own.isUndone` covers that even if MikroORM has begun the outer savepoint, which the library's async context doesn't show.
+    // The code's writes are gone if its savepoint or the transaction was rolled back. They are also gone if its savepoint was released, and
+    // an outer savepoint was then rolled back. `own.isUndone` detects that even for a savepoint of MikroORM, which the library's async
+    // context doesn't show.
     if (!isKept || !isCommitted || own.isUndone || isRawUndone?.() === true) return 'undone';
     if (!areManualKept.includes(false)) return 'stored';
     const { wording } = this;
@@ -804,10 +812,9 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Before the commit, waits for the un-awaited work that has begun in the transaction. The wait ends when a tick of the event loop brings
-   * no more work, or at a timeout ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}).
-   *
-   * Returns undefined if no work has begun since the last such wait, and no savepoint is open.
+   * Before the commit, waits for queries and nested calls that the transaction's code has started but not awaited. The wait ends when a
+   * tick of the event loop brings no more work, or at a timeout ({@link MAX_SETTLE_MS}, {@link MAX_QUERY_LOOP_MS}). Returns undefined if
+   * there is nothing new to wait for.
    */
   settle(ttl = 0): Promise<void> | undefined {
     // A locked method may itself commit the transaction that it was given. That commit must not wait for the method, which awaits it.
@@ -833,8 +840,8 @@ export class Transaction implements TransactionScope {
         hasUnfinishedWork || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = (this.pendingWork?.lastProgress() ?? settlingSince) + limit - performance.now();
       if (left <= 0) this.failForListener();
-      // The wait before the COMMIT is over at the timeout, or when no work is left. If no lock is involved, a query that is already running
-      // doesn't count as work: the COMMIT simply follows it.
+      // The commit stops waiting at the timeout, or when no work is left. If no lock is involved, it doesn't wait here for a query that is
+      // already running. The COMMIT is simply sent after that query.
       this.isSettled =
         left <= 0 || !(hasUnfinishedWork || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);
@@ -843,9 +850,8 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Called when the commit has timed out waiting for un-awaited work. Fails the transaction if an event listener that needs this
-   * transaction's lock is still running. After a commit, the listener's writes would be rejected, but the locked call would succeed, and
-   * only the log would show the loss.
+   * Called when the commit has timed out waiting for un-awaited work. Fails the transaction if an event listener with the same lock key is
+   * still running. If the transaction committed, the listener's later writes would reject, while the locked call would report success.
    */
   private failForListener(): void {
     const listener = this.pendingWork?.listener;
@@ -860,11 +866,11 @@ export class Transaction implements TransactionScope {
   }
 
   /**
-   * Rolls back the savepoints that the application has left open, once the commit has timed out waiting for them. For example, a `return`
-   * may have skipped `runner.commitTransaction()`.
+   * Rolls back the savepoints that the application has forgotten to end, as when a `return` skips `runner.commitTransaction()`. Called when
+   * the commit has timed out waiting for them.
    *
    * Does nothing if one of the savepoints has written, or a statement of the application is still running. {@link abortUnfinishedWork}
-   * handles those cases. The library's own urgent statements, such as a lock's renewal, don't count as running.
+   * handles those cases.
    */
   private async dropSavepoints(): Promise<void> {
     const { savepoints, running } = this.queue;
@@ -945,7 +951,9 @@ export class Transaction implements TransactionScope {
     }
   }
 
-  /** Closes the transaction to new work, because its code has thrown. The caller sends the ROLLBACK. */
+  /**
+   * Marks the transaction as rolled back, because its code has thrown. It then accepts no new work. This method doesn't send the ROLLBACK.
+   */
   abandon(): void {
     if (this.isOpen || this.isEnding) this.decide('undone');
   }
@@ -1050,11 +1058,10 @@ function isLevel(node: TreeNode): node is Level {
 }
 
 /**
- * How long a commit waits for work that the method has not awaited: open savepoints, queued queries and nested locked calls. The time
- * restarts when a nested call ends. If the lock's `ttl` is longer, the commit waits for that time instead.
+ * How long a commit waits for work that the locked method has not awaited: open savepoints, queued queries and nested locked calls. The
+ * time restarts when a nested call ends. If the lock's `ttl` is longer, the commit waits for that time instead.
  *
- * A single un-awaited loop of queries gets only `MAX_QUERY_LOOP_MS`. Two parallel loops get this longer time, because one of them always
- * has a query in the queue.
+ * If only one query at a time is running and none is queued, the shorter `MAX_QUERY_LOOP_MS` applies.
  */
 const MAX_SETTLE_MS = 10_000;
 

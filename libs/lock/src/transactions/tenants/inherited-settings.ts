@@ -84,17 +84,20 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // The savepoint has inherited the session setting `name`. This picks the savepoint's own changes, such as a new tenant, that are
-      // unsafe together with it. If `name` may bypass row-level security, every change is unsafe. Otherwise some changes are fine: a nested
-      // locked call may rely on its caller's user or tenant, and so may code that only sets a role, or turns an on/off setting on.
+      // This savepoint has inherited the session setting `name` from the code around it. `choosers` are the savepoint's own changes, such
+      // as a new tenant, that are unsafe in combination with `name`.
+      //
+      // If `name` may bypass row-level security, every change is unsafe. Otherwise some code may rely on an inherited user or tenant: a
+      // nested locked call, and code that only sets a role or turns an on/off setting on.
       const choosers = changed.filter(
         ([chosenName, { isOfHook, value }]) =>
           mayBypass ||
           (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
-      // Normally only a changed tenant makes the query reject. But suppose that the locked method has made a setting which bypasses
-      // row-level security, and this nested transaction would have had its own connection without the lock. It would not have had that
-      // setting there. So its query rejects even if it has set the same tenant as the method.
+      // Decides whether the query of this nested transaction rejects. Normally it rejects only if the nested transaction has changed the
+      // tenant. The rule is stricter if the locked method has made a setting that bypasses row-level security. Without the lock, the nested
+      // transaction would have had its own connection, without that setting. So its query rejects even if it has set the same tenant as the
+      // method.
       const isOfMethod = !entry.isOfHook || isLocal(name, entry);
       const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);
@@ -105,8 +108,10 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
 }
 
 /**
- * Whether a setting lasts only until the end of the transaction, as after `SET LOCAL`. A hook such as `onBegin` must make such a setting on
- * each run. It may make a lasting setting only once per connection, so if a later run omits that one, the setting is still wanted.
+ * Whether a session setting lasts only until the end of the transaction, as after `SET LOCAL`.
+ *
+ * This matters if a hook such as `onBegin` runs again and doesn't repeat a setting. A local setting is then no longer wanted. A lasting one
+ * may still be wanted, because the hook needs to make it only once per connection.
  */
 function isLocal(name: string, { query }: SettingEntry): boolean {
   return query === undefined || SETTINGS.postgres.localNamesIn(...query).includes(name);

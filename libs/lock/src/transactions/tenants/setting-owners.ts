@@ -20,11 +20,13 @@ interface Owner extends TreeNode {
 }
 
 /**
- * Finds whose session settings, such as a tenant, apply to a query that is sent through a `tx`. `handle` is the transaction or savepoint of
- * that `tx`, and `running` is the one that the running code is in.
+ * Finds the transaction or savepoint whose session settings, such as a tenant, apply to a query on a `tx`. Normally that is `running`.
  *
- * Normally the result is `running`. But nested transactions with their own settings (`ownsSettings`) are skipped if they lie inside
- * `handle`, because without the lock they would be on other connections.
+ * But code in a nested transaction may use the outer `tx`. If the nested transaction has its own settings (`ownsSettings`), they don't
+ * apply to that query, because without the lock they would be on another connection.
+ *
+ * @param handle - the transaction or savepoint that the `tx` belongs to
+ * @param running - the transaction or savepoint that the running code is in
  */
 function ownerThrough(handle: Level, running: Level): Level {
   const chain = settingsChainOf(running);
@@ -48,8 +50,8 @@ export function runAsStartHook<T>(level: Level, hook: () => T): T {
 }
 
 /**
- * Finds out whether the running code must use the session settings, such as the tenant, of another transaction or savepoint than its own.
- * That happens when code in a nested transaction uses the outer `tx`. Returns the marker that says so in the async context, or undefined.
+ * Code in a nested transaction may use the outer `tx`, and must then get the outer session settings, such as the tenant. A marker in the
+ * async context records whose settings apply. This returns that marker, or undefined if the running code uses its own settings.
  */
 export function settingsOwnerAround(): Owner | undefined {
   let found: Owner | undefined;

@@ -58,8 +58,10 @@ export class StartHookReplay {
   }
 
   /**
-   * Call this with each statement that a hook such as `onBegin` sends at the transaction's start. `setter` is the statement with its
-   * parameters, if it may change a session setting.
+   * Records a statement that a hook such as `onBegin` sends at the transaction's start. The records decide whether the hook may run again
+   * for a nested call.
+   *
+   * @param setter - the same statement with its parameters. Undefined if it can't change a session setting.
    */
   note(statement: Statement, setter: Query | undefined): void {
     this.hasWritten ||= effectOf(statement) === 'rows' && !/^\s*(?:USE|CALL|DO)\b/i.test(setter?.[0] ?? '');
@@ -75,9 +77,9 @@ export class StartHookReplay {
    */
   run(hook: StartHook): Promise<boolean> | undefined {
     const { level } = this.link.transaction;
-    // A hook such as `onBegin` is not run again in two cases. If its first run has written rows, those would be written twice. And if the
-    // call sits directly in a transaction that the application has begun, the call should keep that transaction's tenant, as it would
-    // without the lock.
+    // A hook such as `onBegin` normally runs again for a nested locked call, which may have another tenant. It doesn't in two cases:
+    // - The hook's first run has written rows, which would be written twice.
+    // - The call is made directly in a transaction that the application has begun. It keeps that tenant, as it would without the lock.
     return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
@@ -91,9 +93,9 @@ export class StartHookReplay {
   }
 
   /**
-   * Prepares the second run of a hook such as `onBegin`, by emptying the role and the custom settings that its first run has made.
-   * Otherwise the hook might lack rights that it has given up, or throw because a tenant is set already. Any setting that the second run
-   * doesn't make is restored afterwards.
+   * Prepares the second run of a hook such as `onBegin`, for a nested call. Empties the role and the custom settings from the hook's first
+   * run. Otherwise the hook might lack rights under that role, or throw because a tenant is set already. Settings that the second run
+   * doesn't make are restored afterwards.
    */
   private async hideFirstRun(level: Level): Promise<void> {
     const { values } = this.context;
@@ -109,10 +111,10 @@ export class StartHookReplay {
   }
 
   /**
-   * Examines what hooks such as `onBegin` have done at the transaction's start, to decide whether to run them again for a nested call:
-   * - true: they have set a tenant, and run again.
-   * - false: they have changed no setting, as in a job without a tenant. They run again, because the nested call may have one.
-   * - undefined: they must not run again.
+   * Decides whether hooks such as `onBegin` run again for a nested call, from what they did at the transaction's start. Resolves to:
+   * - true: the hooks have set a tenant. They run again.
+   * - false: the hooks have set nothing, as in a job without a tenant. They run again, because the nested call may have a tenant.
+   * - undefined: the hooks must not run again.
    */
   private async setsTenant(): Promise<boolean | undefined> {
     const { context, link } = this;
@@ -132,9 +134,10 @@ export class StartHookReplay {
   }
 
   /**
-   * Called after a hook such as `onBegin` has run a second time, for a nested call. Keeps the settings of that run only if they name
-   * another tenant than the first run did, and resolves to whether they do. Otherwise the nested call keeps its caller's tenant, which the
-   * caller may have changed with its own SQL.
+   * Called after a hook such as `onBegin` has run a second time, for a nested call. If the hook has chosen another tenant than in its first
+   * run, this keeps the new settings and resolves to true.
+   *
+   * Otherwise it drops them. The nested call then inherits the outer method's tenant, which that method may have changed with its own SQL.
    */
   private async keepIfNew(level: Level): Promise<boolean> {
     const { values } = this.context;
@@ -146,9 +149,9 @@ export class StartHookReplay {
     await values.loadValues(level, tenants);
     const isNew = tenants.some((name) => {
       const [entry, before] = [own.get(name) ?? {}, lastHookEntry(around.get(name))];
-      // The hook's second run has chosen a new tenant if the value differs from that of its first run. An empty value doesn't count,
-      // because a hook sets that when a callback has lost its async context. The exception is an on/off setting such as `app.bypass`, where
-      // emptying it turns it off.
+      // The hook's second run has chosen a new tenant if this value differs from that of its first run. An empty value is ignored, because
+      // it usually means that a callback has lost its async context. But emptying an on/off setting such as `app.bypass` turns it off, so
+      // that is a real change.
       return !hasSameValue(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();
