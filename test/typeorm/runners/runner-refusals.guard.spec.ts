@@ -35,7 +35,7 @@ describeRunners('A transactional call', (bench) => {
       ['a runner', onRunner],
     ])('is refused after a write of %s', async (_, write) => {
       subscribe({ afterInsert: publishLater });
-      await expectRefusal(() => write('a'), 'commitTransaction() was replaced');
+      await expectRefusal(() => write('a'), 'has replaced commitTransaction()');
     });
 
     it.each<[string, Work]>([
