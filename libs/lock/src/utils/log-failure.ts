@@ -5,8 +5,8 @@ const MAX_CAUSES = 4;
 const NO_MESSAGE = '(an object without a message)';
 
 /**
- * The methods of `ConsoleLogger` that print an error. A subclass that overrides one of them may drop the error, so it counts as a foreign
- * logger.
+ * The methods of `ConsoleLogger` that print an error. A subclass that overrides one of them may drop the error, or pass it on to another
+ * logger. So such a subclass is not treated as Nest's own logger.
  */
 const PRINTING_METHODS = [
   'error',

@@ -29,8 +29,8 @@ export class Level implements TreeNode {
   activeAt: number | undefined;
   runningSteps: number | undefined;
   /**
-   * The locked call that has begun this transaction or savepoint, or whose method has. With nested calls, it is the innermost one.
-   * Undefined for a top-level transaction that the application has begun.
+   * The innermost locked call that was holding its locks around the code that began this transaction or savepoint. Undefined if there was
+   * no such call, and for a top-level transaction that the application has begun.
    */
   call: CallNode | undefined;
   /**

@@ -26,7 +26,8 @@ export interface Due {
 
 /**
  * The largest error of a server's clock that is tolerated. The lock that marks a job's scheduled time as taken lasts this long beyond the
- * next scheduled time, so that a server with a slow clock doesn't run it again.
+ * next scheduled time, so that a server with a slow clock doesn't run it again. That lock never lasts longer than `MAX_TIMER_MS`, about 24
+ * days.
  */
 export const MAX_CLOCK_ERROR_MS = 600_000;
 
