@@ -12,8 +12,8 @@ import { processGlobal } from '../../utils/process-global.js';
 const running = processGlobal('follow-up', () => new AsyncLocalStorage<FollowUp>());
 
 /**
- * The lists in which one `afterCommit()` callback is tracked, one list per application. Each value is the name of that application's locked
- * method around the `afterCommit()`.
+ * Says which Nest applications track one `afterCommit()` callback, so that their shutdown can wait for it. Each map key is an application's
+ * list of unfinished callbacks. Each value is the name of the locked method in which `afterCommit()` was called.
  */
 export type FollowUpOwners = ReadonlyMap<FollowUps, string>;
 
@@ -27,8 +27,9 @@ export class FollowUp {
   /**
    * Tracks one `afterCommit()` callback, so that a shutdown can wait for it.
    *
-   * @param owners - the lists to add the callback to, one for each application with a locked call around `afterCommit()`. If there is none,
-   *   a callback that another callback has registered joins that callback's lists. No shutdown waits for a callback that is in no list.
+   * @param owners - the applications that have a locked call around `afterCommit()`. Their shutdown waits for the callback. If there are
+   *   none, and `afterCommit()` was called inside another callback, that callback's owners are used. No shutdown waits for a callback
+   *   without owners.
    */
   constructor(
     owners: FollowUpOwners,

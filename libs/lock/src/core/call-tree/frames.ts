@@ -26,8 +26,10 @@ export interface Frame {
   /** The transaction that this entry of the async context stands for, if any: see `ScopeFrame`. */
   transaction?: unknown;
   /**
-   * The outcome of the `lease.run()` that this code is inside. A lease can outlive many such runs. So if a run ends before the lease is
-   * released, its `afterCommit()` callbacks are called only if that run succeeded.
+   * Set if this code runs inside `lease.run()`, and tells whether that `run()` has ended or failed.
+   *
+   * A lease can be used for many `run()` calls, some of which may fail. If a `run()` ends before the lease is released, its `afterCommit()`
+   * callbacks are called only if that `run()` succeeded.
    *
    * Set only for a lease from `acquire()` or `lead()`, and not with `typeormLock()`.
    */
@@ -73,16 +75,22 @@ export interface TreeNode {
   /** Whether the call has rejected, or the transaction was rolled back. */
   readonly hasFailed?: boolean;
   /**
-   * The name of the locked method. This field and `followUps`, the application's unfinished `afterCommit()` callbacks, are set only for a
-   * locked call. Both stay set after the call has ended.
+   * The name of the locked method. Set only if this object stands for a locked call, and stays set after the call has ended. The same goes
+   * for the next field, `followUps`, which has the application's unfinished `afterCommit()` callbacks.
    */
   readonly label?: string;
   readonly followUps?: FollowUps;
-  /** What the code inside this node is currently waiting for. `wait-graph.ts` finds deadlocks with it. */
+  /** What the code inside this locked call or transaction is currently waiting for. `wait-graph.ts` uses it to find deadlocks. */
   waits?: Set<Wait>;
-  /** When the code inside this node last made progress, such as starting a query, by `performance.now()`. */
+  /**
+   * When the code inside this locked call or transaction last made progress, such as starting a query, by `performance.now()`. Used to
+   * detect that the code is stuck.
+   */
   activeAt?: number;
-  /** The number of steps, such as queries, that are running inside this node. While one runs, the node counts as making progress. */
+  /**
+   * How many operations, such as queries, are running inside this locked call or transaction. While one runs, deadlock detection doesn't
+   * consider the call or transaction stuck.
+   */
   runningSteps?: number;
 }
 

@@ -6,7 +6,10 @@
 import { processGlobal } from '../../utils/process-global.js';
 import type { GrantedLock } from './hold.js';
 
-/** For each lock that a transaction keeps: when the `holdAtLeast` of each recent call ends, by `performance.now()`. */
+/**
+ * The option `holdAtLeast` blocks a key for some time after a call has taken it. For each lock that a transaction keeps, this map has the
+ * times at which those blocks end, one per recent call. The times are by `performance.now()`.
+ */
 const minimumHoldEnds = processGlobal(
   'throttles',
   () => new WeakMap<GrantedLock, readonly { readonly at: number }[]>(),

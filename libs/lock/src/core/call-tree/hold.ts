@@ -25,9 +25,7 @@ export interface GrantedLock {
   readonly limit: number | undefined;
 }
 
-/**
- * What the holder of a lock needs to know about a transaction that relies on the lock, in order to release the lock only after the commit.
- */
+/** A database transaction that relies on a lock. The lock's holder uses this interface to release the lock only after the commit. */
 export interface PendingCommit {
   /** Whether the transaction's commit is under way. */
   readonly isEnding: boolean;

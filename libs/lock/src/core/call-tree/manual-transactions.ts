@@ -37,8 +37,10 @@ export interface SharedKey {
   /** The lock that the calls share. It is released when its last user is done, which is either a call or the transaction. */
   hold: Hold | undefined;
   /**
-   * Set once the transaction has taken over the lock, to release it only after the commit or rollback. Queries that rely on the lock await
-   * this promise, which covers the check whether the transaction has read outdated rows.
+   * Set once the transaction has taken over the lock, which then lasts until the commit or rollback.
+   *
+   * The transaction may have read rows before it had the lock, and those rows may be outdated. This promise resolves when the library has
+   * checked for that. Queries that rely on the lock await it.
    */
   keeping: Promise<void> | undefined;
 }
@@ -61,7 +63,11 @@ export class ManualTransactionNode implements TreeNode {
   isFresh = true;
   private keys: Map<LockStrategy, Map<string, SharedKey>> | undefined;
 
-  /** @param source - the data source of the transaction */
+  /**
+   * Creates the marker that shows in the async context that a transaction was begun with `startTransaction()`.
+   *
+   * @param source - the data source of the transaction
+   */
   constructor(
     readonly transaction: TransactionScope,
     readonly source: object,
@@ -89,8 +95,9 @@ export class ManualTransactionNode implements TreeNode {
   }
 
   /**
-   * All locked calls inside this transaction share one lock per key. If the given lock is such a lock, this returns the record of its key,
-   * even if the call got the lock through an outer call. Otherwise returns undefined.
+   * The locked calls inside this transaction share one lock per key. Given a call's lock, this returns the shared state of its key, or
+   * undefined if the lock is not one of the shared ones. It makes no difference whether the call got the lock directly or through an outer
+   * call.
    */
   lenderOf({ granted }: Hold): SharedKey | undefined {
     const shared = this.keys?.get(granted.strategy)?.get(granted.key);
@@ -174,8 +181,10 @@ export function enterManualTransaction(
 }
 
 /**
- * Finds the open transactions of `startTransaction()` that the code in an async context belongs to. Only the innermost one of each data
- * source counts. The others may have leaked in from parallel code, as in `Promise.all`, and their locks must not be reused.
+ * Finds the open transactions in an async context that were begun with `startTransaction()`.
+ *
+ * Only the innermost transaction of each data source is returned. The others may belong to parallel code, such as another branch of a
+ * `Promise.all`, and have only leaked into this context. Their locks must not be reused.
  */
 export function manualNodesAround(frame: Frame | undefined): readonly ManualTransactionNode[] {
   const manualNodes: ManualTransactionNode[] = [];

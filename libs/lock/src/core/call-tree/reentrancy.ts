@@ -123,8 +123,9 @@ function lend(lender: Hold, owner: TreeNode, { call, limit, holdAtLeast, turn }:
   const { granted } = lender;
   if (isBlockedByMinimumHold(granted, turn.waitTime, limit)) throw busyInTransaction(turn, 0);
   const loan = lender.lendTo(owner, limit, turn);
-  // Blocks the key for `holdAtLeast` right now, before the method runs, because a parallel call may request the key next. `onUnused` lifts
-  // the block if this call never runs, as when it can't get another of its keys.
+  // `holdAtLeast` keeps later calls in this transaction from getting the key for a while. Start that period now, before the method runs,
+  // because a parallel call may request the key next. If the method never runs, as when another of its keys is busy, `onUnused` cancels the
+  // period.
   if (holdAtLeast > 0 && limit !== Infinity) loan.onUnused = startMinimumHold(granted, holdAtLeast);
   return loan;
 }
@@ -134,9 +135,9 @@ function shouldKeep(transaction: TransactionScope, request: NestedKeyRequest): b
   if (!transaction.isOpen) return false;
   if (keptLocks.get(transaction)?.get(request.strategy)?.get(request.turn.key)?.hold !== undefined)
     return true;
-  // An outer locked call already holds the key, so other processes are shut out. The transaction would keep the key only to make parallel
-  // nested calls wait for its commit. That is needless for `acquire()` and for a call with `limit`, because both let other nested calls run
-  // beside them.
+  // If an outer locked call holds the key, other processes are shut out anyway. The only reason left for the transaction to keep the key is
+  // to make parallel nested calls wait for its commit. That reason doesn't apply to `acquire()` or to a call with `limit`, because both let
+  // other nested calls run beside them.
   if (request.turn.isHeldByCaller && (request.call.isReleasedByCaller || request.limit !== undefined))
     return false;
   return request.limit === undefined || transaction.begunBy === 'lock';
@@ -157,9 +158,9 @@ async function acquireThroughTransaction(
   if (!turn.isHeldByCaller && turn.waitTime === 0 && kept.turns.wanted > 0) throw busyInTransaction(turn, 0);
   if (kept.hold !== undefined) return lend(kept.hold, owner, request);
   const requester: TurnTaker = { turnLimit: undefined, users: () => [call] };
-  // Normally only one call in a transaction requests the key from the store, and the other calls reuse its lock. With `typeormLock()`, each
-  // call sends its own request. There, the database drops a lock when the call that took it rolls back to its savepoint, so other calls
-  // can't rely on that lock.
+  // Normally only one call in a transaction requests the key from the store, and the other calls wait here to reuse its lock.
+  // `typeormLock()` is different, because it locks inside the database transaction. If the call that took the lock rolls back to its
+  // savepoint, the database drops the lock. So each call sends its own request, unless an outer locked call holds the key.
   const isOnlyRequester = turn.isHeldByCaller || strategy.locksInTransaction !== true;
   if (isOnlyRequester && !kept.requestQueue.tryEnter(requester))
     await kept.requestQueue.enter(requester, turn, () => []);

@@ -26,13 +26,18 @@ export interface TransactionScope extends PendingCommit {
   readonly hasEnded: boolean;
   end(isCommitted: boolean): Promise<void>;
   /**
-   * Whether this transaction's `tx` or entity manager is among the values, such as a method's arguments. Returns undefined if the question
-   * doesn't apply, because the library routes queries into this transaction without such an argument.
+   * Whether this transaction's `tx` or entity manager is among the values, such as a method's arguments.
+   *
+   * This matters for a transaction that code can use only by passing such an object around. The result is undefined if the library routes
+   * queries into the transaction without such an argument.
    */
   isAmong(values: readonly unknown[]): boolean | undefined;
   /** Called when a call inside the transaction is about to request a lock. */
   expectLock(call: CallNode, key: string): void;
-  /** Called when a call inside the transaction begins to wait at the store, while the transaction occupies a pooled connection. */
+  /**
+   * Records that this transaction occupies a pooled connection while a call inside it waits for a lock. Many such transactions can exhaust
+   * the pool, which {@link adviceSince} then points out.
+   */
   noteWait(): void;
   /**
    * Advice for the error of a call that has waited since `time`, if transactions that wait for locks may have exhausted the connection pool
@@ -45,8 +50,9 @@ export interface TransactionScope extends PendingCommit {
    */
   noteNewLock(label: string, key: string): Promise<void> | undefined;
   /**
-   * Takes over a call's lock, and releases it when the transaction ends (see {@link onEnd}). With `failsWithIt`, losing the lock makes the
-   * transaction {@link fail}.
+   * Makes the transaction take over a call's lock, and release it when the transaction ends (see {@link onEnd}).
+   *
+   * @param failsWithIt - whether the transaction must {@link fail} if the lock is lost
    */
   keepUntilEnd(hold: Hold, failsWithIt: boolean): void;
   /** Makes the transaction fail if one of the signals aborts. The returned function stops watching the signals. */
@@ -91,7 +97,10 @@ export function isScopeFrame(frame: Frame): frame is ScopeFrame {
   return frame.node.kind === 'transaction';
 }
 
-/** Finds the innermost transaction in an async context. Transactions that are committed, or have ended without a lock, are skipped. */
+/**
+ * Finds the innermost transaction around the running code, or in the given async context. A transaction is skipped if it is committed, or
+ * was rolled back without ever having had a lock.
+ */
 export function scopeAround(innermost = currentFrame()): ScopeFrame | undefined {
   for (let frame = innermost; frame !== undefined; frame = frame.outer) {
     if (isScopeFrame(frame) && !frame.node.isOver) return frame;

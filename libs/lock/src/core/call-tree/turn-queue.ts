@@ -8,7 +8,7 @@ import { LockBusyError, LockConfigurationError } from '../../contracts/lock-erro
 import { currentFrame, nodesOf, type TreeNode, type Wait } from './frames.js';
 import { isInCycle, MAX_STANDSTILL_MS, noteProgress, noteWait, standstillOf } from './wait-graph.js';
 
-/** How a nested call waits for parallel calls that reuse the same outer lock, since only one of them may run at a time. */
+/** Nested calls that reuse the same outer lock must run one at a time. These options control how one such call waits for the others. */
 export interface TurnOptions {
   readonly key: string;
   readonly strategy: string;
@@ -71,8 +71,8 @@ export class TurnQueue {
     const wait: Wait = { blockers: () => [...this.takers].flatMap((each) => each.users()) };
     const forget = noteWait(currentFrame(), wait);
     const check = (): void => {
-      // Detects a deadlock. The call that is using the key may be awaiting the call that waits here. The sign of that is a standstill: the
-      // call with the key has started no query and no locked method for a long time.
+      // This nested call waits for a parallel call that is using the same key. If the parallel call is in turn awaiting this one, they are
+      // deadlocked. To detect that, measure for how long the parallel call has started no query and no locked method.
       const standstill = standstillOf(wait, Math.max(startedAt, this.passedAt));
       if (standstill > Math.max(MAX_STANDSTILL_MS, options.waitTime))
         stuck.abort(standstillError(options, standstill));

@@ -34,7 +34,8 @@ export interface CallSpec {
   /** Whether the method has `@ExclusiveJob` or a schedule. Undefined unless the method has `whenBusy: 'skip'`. */
   readonly isJob?: boolean | undefined;
   /**
-   * True for a scheduled job that seems to use the same few keys at every run. A store may keep extra state for such keys: see `FixedKeys`.
+   * True for a scheduled job that seems to use the same few keys at every run (see `FixedKeys`). If the job has `holdAtLeast`,
+   * `redisLock()` can afford to remember all those locks, and to restore them if Redis loses its data.
    */
   readonly hasFixedJobKeys?: boolean;
   /**

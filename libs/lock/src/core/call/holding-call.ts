@@ -1,9 +1,12 @@
-/** Lets transactions, guards and data layers find the locked calls around the running code, without importing the executor. */
+/**
+ * Finds the locked calls around the running code. The library's transaction code and ORM adapters use this file, so that they needn't
+ * import `LockExecutor`.
+ */
 import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';
 import { currentFrame, nodesOf, type CallNode, type TreeNode } from '../call-tree/frames.js';
 import type { Hold } from '../call-tree/hold.js';
 
-/** A locked call with its locks, as transactions and data layers see it. */
+/** A locked call together with its locks. This is the view of a call that the library's transaction code and ORM adapters get. */
 export interface HoldingCall extends CallNode {
   /**
    * The call's locks, one per key, in the order in which they were acquired. Empty if the work runs without a lock (`whenUnavailable:

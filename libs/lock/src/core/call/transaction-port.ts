@@ -2,14 +2,17 @@
  * The interfaces through which a locked call begins and ends transactions. `transactions/` implements them. A call can have a transaction
  * in two ways:
  *
- * - **`transaction: true`**: the lock is taken first. Then a transaction begins, and is **fenced**: it stores the lock's fencing token, so
- *   that the database rejects the transaction if a later holder has written already. There is no fence if the strategy has no tokens, as
- *   `quorumLock()`, or if they count in one process only, as with `memoryLock()`.
- * - **The lock is a transaction**, as with `typeormLock()`: its lease has a `transaction`, which the release ends.
+ * - With `transaction: true`, the lock is taken first, and then a transaction begins. The transaction stores the lock's fencing token, a
+ *   number that rises with each holder. The database can then reject the transaction if a later holder has written already.
+ * - With a strategy such as `typeormLock()`, the lock is taken inside a transaction. Releasing the lock ends that transaction.
  *
- * Inside another transaction of its data source, the call joins that outer transaction. The call's writes are then undone if the call
- * throws, and are otherwise committed with the outer transaction. Read `runFenced` for the first way, and `runInLock`, `settle` and
- * `commit` for the second.
+ * No token is stored if the strategy has none, as with `quorumLock()`, or if its tokens are valid in one process only, as with
+ * `memoryLock()`.
+ *
+ * If a transaction of the same data source is open already, the call joins it. The call's writes are undone if the call throws. Otherwise
+ * they are committed with that outer transaction.
+ *
+ * Read `runFenced` for the first way, and `runInLock`, `settle` and `commit` for the second.
  */
 import type {
   ApplicationDefaults,
@@ -100,7 +103,8 @@ export interface CallTransactions {
   /** Whether the call's work has sent a write that would be rolled back if the call failed. */
   readonly hasWritten: boolean;
   /**
-   * Finds out whether some other rollback has undone the writes of a call that did not roll back itself. Resolves to:
+   * Tells whether a call's writes were undone although the call itself did not roll back. Used to warn that `noRollbackFor` had no effect.
+   * Resolves to:
    * - `inside` if savepoints inside the call have undone all its writes,
    * - `around` if an outer transaction undoes the writes,
    * - undefined otherwise.

@@ -44,9 +44,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
   const delays: Promise<Outcome>[] = [];
   const owners = new Map<FollowUps, string>();
   /**
-   * How many entries of `pending`, from its start, must succeed for the `afterCommit()` callback to run. `pending` lists the surrounding
-   * locked calls and transactions, the innermost first. Calls outside the outermost transaction don't have to succeed, because their
-   * failure can't undo its commit.
+   * `pending` lists the locked calls and transactions around `afterCommit()`, the innermost first. The callback runs only if the first
+   * `deciding` of them succeed, which are those up to the outermost transaction. A call further out can't undo that commit by failing.
+   * Undefined if there is no transaction, and then all must succeed.
    */
   let deciding: number | undefined;
   for (let frame = currentFrame(); frame !== undefined; frame = frame.outer) {
@@ -58,9 +58,9 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
       const hasEnded = (): boolean => !transaction.isOpen && !transaction.isEnding;
       deciding = pending.push({ outcome: transaction.outcomeOf(node, holder), hasEnded });
     } else if (isManualNode(node)) {
-      // Decides whether the `afterCommit()` callback depends on this transaction of `startTransaction()`. A locked call inside the
-      // transaction may never have used it. Once such a call sends a query through the transaction, `hasLocks` is true. Until then, a
-      // callback from that call depends only on the call's own success.
+      // Decides whether the `afterCommit()` callback must wait for this transaction, which was begun with `startTransaction()`. If the
+      // callback was registered inside a locked call, that call may never use the transaction. The callback then depends only on the call's
+      // success. `hasLocks` turns true once a locked call sends a query through the transaction.
       const isOwn = pending.length === 0 || node.transaction.hasLocks;
       if (
         deciding === undefined &&
@@ -69,16 +69,17 @@ async function runAfterCommit(work: () => unknown): Promise<void> {
         !node.transaction.isOfTest
       ) {
         const outcome = node.transaction.outcomeOf(node, holder);
-        // A transaction of `startTransaction()` may belong to another branch of a `Promise.all`, and have only leaked into this async
-        // context. `isCertain` rules that out. Without it, the `afterCommit()` callback waits for the transaction's end, but runs even
-        // after a rollback.
+        // A transaction of `startTransaction()` can leak into this async context from another branch of a `Promise.all`. If `isCertain`
+        // rules out such a leak, a rollback cancels the `afterCommit()` callback. Otherwise the callback only waits for the transaction to
+        // end, and runs even after a rollback.
         if (node.isCertain) deciding = pending.push({ outcome, hasEnded: () => node.isOver });
         else delays.push(outcome);
       }
     } else if (isCall(node)) {
       const isOuterRun = run?.hasEnded === false && pending.at(0)?.call === node;
-      // An `afterCommit()` callback normally waits for all locked calls around it. It doesn't wait for an outer lease from `lead()` or
-      // `acquire()`, because such a lease may be held for days.
+      // An `afterCommit()` callback normally waits for all locked calls around it. A lease from `lead()` or `acquire()` may be held for
+      // days, however. So the callback doesn't wait for such a lease if it already depends on a locked call or transaction inside the
+      // lease.
       if (!node.isReleasedByCaller || pending.length === 0 || isOuterRun)
         pending.push({
           outcome: node

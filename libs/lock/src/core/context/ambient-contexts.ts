@@ -30,10 +30,11 @@ export interface AmbientContext {
    */
   leave<T>(work: () => T, from?: Frame): T;
   /**
-   * Finds a transaction of the other library that a locked call should join: around the running code, or among the method's arguments.
-   * Returns a function that runs work in that transaction. Returns undefined if there is none, or if the lock library knows of it already.
+   * Looks for a transaction of the other library that a locked call should join, both around the running code and among the method's
+   * arguments. Returns a function that runs work in that transaction.
    *
-   * A library needs no such method if the lock library learns of all its transactions anyway.
+   * Returns undefined if there is no such transaction, or if nestjs-distributed-lock tracks it already. Leave this method out if all of the
+   * other library's transactions are tracked anyway.
    */
   place?(args: readonly unknown[], call?: PlacedCall): Placement | undefined;
 }
@@ -45,8 +46,8 @@ export interface AmbientContext {
 export const ambientContexts = processGlobal('contexts', () => new Set<WeakRef<AmbientContext>>());
 
 /**
- * The async contexts of other libraries, such as nestjs-cls, that may have a transaction for a locked call to join. `ambientContexts` has
- * them too, but every locked call searches them, so they also have this shorter list.
+ * The registered async contexts of other libraries, such as nestjs-cls, that can supply a transaction for a locked call to join. This is a
+ * subset of `ambientContexts`. It is kept separately for speed, because every locked call searches it.
  */
 const contextsWithPlace = processGlobal('placing-contexts', () => new Set<WeakRef<AmbientContext>>());
 

@@ -27,8 +27,10 @@ export function outsideLocks<T>(work: () => T): T {
 }
 
 /**
- * When `outsideLocks()` was called, so that a transaction which began earlier is not joined, even if it is passed as an argument. The time
- * has its own `AsyncLocalStorage`, because queries and calls are faster if the library's main one stays empty.
+ * Stores when `outsideLocks()` was called. A locked call inside `outsideLocks()` doesn't join a transaction that began before that time,
+ * even if it finds the transaction in an argument.
+ *
+ * This is a separate `AsyncLocalStorage`, because queries and calls are faster if the library's main one stays empty.
  */
 const leftAt = processGlobal('left-at', () => new AsyncLocalStorage<number>());
 

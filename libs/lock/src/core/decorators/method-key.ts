@@ -149,8 +149,9 @@ export interface TemplateOwner {
   /** For example `StockService.decrease`. */
   readonly label: string;
   /**
-   * The method's parameters, or undefined if its source can't be read. The value 'properties' is for the interceptor, whose placeholders
-   * name properties of the HTTP request.
+   * The method's parameters, which a placeholder such as `<id>` can name. Undefined if the method's source can't be read.
+   *
+   * `DistributedLockInterceptor` passes 'properties' instead. Its placeholders name properties of the HTTP request, as in `<user.id>`.
    */
   readonly parameters: readonly NamedParameter[] | 'properties' | undefined;
 }

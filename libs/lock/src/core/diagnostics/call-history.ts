@@ -69,7 +69,7 @@ export interface PastCall {
   readonly held?: readonly string[];
 }
 
-/** What the statistics need to know about how one call waited for one key, and held it. Times are by `performance.now()`. */
+/** One call's wait for one key, and its time as the holder, as input for the lock statistics. Times are by `performance.now()`. */
 interface TimedCall {
   readonly keyRequest: KeyRequest;
   readonly template: TemplateHistory;
@@ -374,8 +374,8 @@ export class ContendedKey extends Activity {
 }
 
 /**
- * The keys that calls have had to wait for: the latest 200 to 400, and older keys whose holders may be stuck, because a call was rejected
- * in the last minute.
+ * Keeps statistics about the keys that calls have had to wait for. Only the latest 200 to 400 keys are kept. An older key can stay too if a
+ * call failed to get it in the last minute, because its holder may be stuck.
  */
 export class ContendedKeys {
   /**

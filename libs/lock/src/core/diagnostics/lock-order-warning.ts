@@ -19,8 +19,8 @@ interface Order {
    */
   readonly label: string;
   /**
-   * The exclusive outer locks that were held around every call which took the two locks in this order. Calls with opposite orders can't
-   * deadlock if they run under a common outer lock.
+   * The exclusive outer locks that were held every time the two locks were taken in this order. For example, if `cart` and `stock` are only
+   * ever locked inside `shop:1`, opposite orders can't deadlock, unless the holder of `shop:1` runs them in parallel.
    */
   readonly covers: readonly string[];
   /** The outer locked call around the latest call that took the two locks in this order. */
@@ -73,10 +73,10 @@ export class LockOrderCheck {
       caller: caller && new WeakRef(caller),
       transactions: transactions.map((each) => new WeakRef(each)),
     };
-    // Records the order of key prefixes, such as `cart` before `stock`, between the locks already held and the new key.
-    // A transaction also keeps the locks of its finished calls (`kept`). Those are compared only the first time that the transaction locks
-    // this prefix. Otherwise a loop that locks `cart`, `stock`, `cart`, `stock` would always look like opposite orders. For such a loop,
-    // the whole keys are compared below.
+    // Record which key prefixes were locked before the new key's prefix, such as `cart` before `stock`. `held` has the keys of the outer
+    // calls, and `kept` has the keys that the transaction still holds from finished calls.
+    // Use `kept` only when the transaction locks this prefix for the first time. Otherwise a loop that locks `cart`, `stock`, `cart`,
+    // `stock` would always look like opposite orders. For such a loop, the whole keys are compared below.
     const isFirstOfResource = !kept.some((each) => resourceOf(each) === resource);
     for (const outer of isFirstOfResource ? [...held, ...kept] : held)
       this.noteResources(resourceOf(outer), resource, use, frame);
@@ -147,8 +147,11 @@ export class LockOrderCheck {
 }
 
 /**
- * The exclusive locks of the outer calls, which make opposite lock orders inside them safe. An outer lock in memory doesn't count if the
- * wanted key is in a shared store, because other processes can still take that key.
+ * Lists the exclusive locks that the surrounding locked calls hold. Such a lock lets in one caller at a time, so opposite lock orders
+ * inside it normally need no warning.
+ *
+ * A lock that holds only in this process can't keep other processes out. So it is listed only if its strategy is `wanted`, the strategy of
+ * the key that is being requested.
  */
 function coversAround(frame: Frame | undefined, wanted: LockStrategy): readonly string[] {
   return nodesOf(frame)

@@ -100,7 +100,7 @@ export class LockReporter implements HoldListener {
   }
 }
 
-/** The event of a wait, with its key as the application has written it. */
+/** Returns the data for the lock events of a waiting call. Its key is spelled as the application wrote it, and not normalized. */
 function typedEventOf({ keyRequest }: TrackedLock, { key, typed }: CallKey): LockEvent {
   return typed === key ? keyRequest.event : { ...keyRequest.event, key: typed };
 }

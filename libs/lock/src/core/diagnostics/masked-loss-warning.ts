@@ -15,8 +15,10 @@ export class MaskedLossWarning {
   private readonly throttle = new LogThrottle(WARNING_INTERVAL_MS);
 
   /**
-   * @param loss - the reason of the lease's signal
-   * @param error - what the caller gets
+   * Called when a method has failed after its lock was lost. Logs the loss, unless the method's error already explains it.
+   *
+   * @param loss - the reason with which `lease.signal` has aborted
+   * @param error - the error that the method's caller gets
    */
   note(
     { label, template, keys }: Pick<CallSpec, 'label' | 'template' | 'keys'>,

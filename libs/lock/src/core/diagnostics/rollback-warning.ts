@@ -28,7 +28,7 @@ const OTHER_ROLLBACKS = {
     'method the same noRollbackFor',
 };
 
-/** What the warnings need of a locked call whose method has ended. */
+/** A locked call whose method has ended. Its `transactions` tell whether the call wrote something, and whether the writes were undone. */
 interface EndedCall {
   readonly label: string;
   readonly transactions: CallTransactions;

@@ -171,8 +171,10 @@ export class SlowWaitWarning {
   }
 
   /**
-   * General advice for a slow wait. The waiter can't know why the holder is slow. If the holder's own process sees a cause, that process
-   * logs it: see {@link warnOfStall}.
+   * Chooses the general advice in the warning that a call has waited long for its lock, such as to move slow work out of the method.
+   *
+   * The advice names no cause, because a waiting call can't know why the lock's holder is slow. If the holder's own process sees a cause,
+   * that process logs it: see {@link warnOfStall}.
    */
   private adviceFor(waiter: TrackedLock, { queueLength, heldFor }: Contention, waited: number): string {
     if (isPatient(waiter)) return EVENT_ADVICE;

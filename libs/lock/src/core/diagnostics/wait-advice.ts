@@ -126,8 +126,10 @@ export function adviceOnUnit(
 }
 
 /**
- * Returns advice for a call that waits for a key which this process holds through `acquire()`. The call may be waiting for the very code
- * that made it, because code after `acquire()` can reuse the lock only inside `lease.run()`.
+ * Returns advice for a waiting call if this process holds the call's key through `LockService.acquire()`.
+ *
+ * A typical mistake is to acquire a key, and then call a locked method with the same key. That method waits for its own caller, because it
+ * can reuse the lock only inside `lease.run()`.
  */
 export function adviceOnLease(
   keyRequest: KeyRequest,

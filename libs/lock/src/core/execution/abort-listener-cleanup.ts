@@ -20,7 +20,10 @@ interface EndedCall {
    * unused signal, because Node still lists a listener after `onabort = null`.
    */
   readonly signal: WeakRef<AbortSignal>;
-  /** The call's locks that may still be held. They are awaited one by one, the last first. Then the signal's listeners are removed. */
+  /**
+   * The call's locks that may still be held. Once all are released, the abort listeners are removed from `signal`. The locks are waited for
+   * one by one, from the end of the list.
+   */
   readonly locks: Hold[];
 }
 
@@ -32,8 +35,9 @@ const callsByLock = new WeakMap<Hold, EndedCalls>();
  */
 export function removeListenersAfter(holds: readonly Hold[], signal: AbortSignal): void {
   if (!hasListeners(signal)) return;
-  // `waitForNextLock` goes through `locks` backwards, and keeps the call in memory until each lock is released. The call's own locks go
-  // last in the list, and so are awaited first, because they keep the call in memory anyway.
+  // The abort listeners are removed once all the call's locks are released. `waitForNextLock` waits for the locks from the end of the list,
+  // and each lock keeps the call in memory while it is waited for. The locks that the call acquired itself keep it in memory anyway. So
+  // they go at the end, and are waited for before the locks that it reuses from outer calls.
   const own = holds.filter(({ lender }) => lender === undefined);
   const borrowed = holds.filter(({ lender }) => lender !== undefined).map(({ first }) => first);
   waitForNextLock({ signal: new WeakRef(signal), locks: [...borrowed, ...own] });

@@ -8,8 +8,10 @@ import type { LockEvent, LockInstrumentation } from '../../contracts/lock-events
 import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.js';
 
 /**
- * Acquires a lock through the hook `wait()`. Releases each lease that the hook doesn't return, including a lease that the store grants
- * after the hook has timed out.
+ * Acquires a lock inside `wait()`, a hook with which the application's `LockInstrumentation` can trace, repeat or time out the wait.
+ *
+ * A lock that the store grants but the hook doesn't return is released here, because nobody else would release it. That happens, for
+ * example, if the store grants the lock after the hook has timed out.
  */
 export async function waitInstrumented(
   instrumentation: LockInstrumentation,

@@ -34,9 +34,15 @@ export class KeyPrefetch {
   /** The index of the key that the call is currently acquiring. */
   private position = 0;
   private readonly tries = new Map<string, Promise<TryResult>>();
-  /** The keys that a check has found busy. The next check stops before such a key, so that busy keys cause little extra traffic. */
+  /**
+   * The call's keys that Redis has reported as busy. When the call next asks Redis which of its upcoming keys are free, it stops before
+   * such a key. So busy keys cause little extra traffic.
+   */
   private readonly busy = new Set<string>();
-  /** The number of running calls of {@link acquire}. It can exceed 1, because an instrumentation may request a lock twice. */
+  /**
+   * How many {@link acquire} calls are in progress. There can be several, because the application's `LockInstrumentation` may request the
+   * same lock twice.
+   */
   private pendingAcquires = 0;
   private pauseCheck: NodeJS.Immediate | undefined;
   private isOver = false;
@@ -106,10 +112,10 @@ export class KeyPrefetch {
     const mayBeFree = (key: string, i: number): boolean =>
       this.strategies[at + i] === strategy && (i === 0 || !this.busy.has(key)) && strategy.isUnused(key);
     const keys = takeWhile(this.keys.slice(at, at + 1 + MAX_TRIES), mayBeFree);
-    // `keys` has the current key, and the next keys that could be requested early. With fewer than two next keys, that saves no round trip,
-    // so only the current key is requested.
-    // The exception is a current key that was seen busy before. If it is free now, its holder may have released the other busy keys too, so
-    // checking again is worthwhile.
+    // Below, Redis is asked which of the call's next keys are free, so that those can be requested in parallel. `keys` has the current key
+    // and those next keys. With fewer than two next keys, asking saves no round trip, so only the current key is requested.
+    // Redis is still asked if the current key was busy earlier. If that key is free now, its holder may have released the call's other busy
+    // keys too.
     if (keys.length < 3 && !this.busy.has(keys[0])) return strategy.acquire(request);
     let free: readonly boolean[] | undefined;
     const check = Promise.all(keys.map((key) => strategy.looksFree(key))).then((all) => (free = all));
@@ -128,8 +134,8 @@ export class KeyPrefetch {
   ): void {
     if (free[0] && this.busy.has(keys[0])) this.busy.clear();
     for (const [i, key] of keys.entries()) if (!free[i]) this.busy.add(key);
-    // Requests the call's next keys in parallel, up to the first key that was seen busy. If the current key (`keys[0]`) was busy, nothing
-    // is requested, because `free` has become outdated while the call waited for that key.
+    // `free` tells which keys Redis has reported as free. Request the call's next keys in parallel, up to the first busy one. If the
+    // current key (`keys[0]`) was busy, request nothing: the call has had to wait for that key, so the report is outdated.
     for (const key of takeWhile(keys, (each, i) => free[i] && (i === 0 || reader.isUnused(each))).slice(1))
       this.tries.set(key, reader.acquire({ key, waitTime: 0, ttl, holdAtLeast: 0 }).then(granted, refused));
   }

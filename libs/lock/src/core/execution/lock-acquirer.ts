@@ -112,11 +112,13 @@ export class LockAcquirer {
   }
 
   /**
-   * Acquires the locks for a batch, which is one run of a method that serves several waiting calls. Emits no lock events, because each
-   * waiting call emits its own: see {@link report}. Call `markAcquired()` on the result once it is decided which calls are in the batch.
+   * Acquires the locks for a batch, which is one run of a method that serves several waiting calls. Call `markAcquired()` on the result
+   * once it is decided which calls are in the batch.
    *
-   * Unlike an ordinary call, a batch reserves no place in the queue for a database connection while it waits. Calls that join the batch
-   * late would otherwise overtake earlier queries.
+   * This emits no lock events, because each waiting call emits its own: see {@link report}.
+   *
+   * An ordinary call lines up for a pooled database connection while it still waits for its locks. A batch doesn't, because calls that join
+   * the batch late would then get a connection ahead of earlier queries.
    */
   takeUnreported(call: CallSpec, options: ResolvedLockOptions, signal: AbortSignal): Promise<LockedCall> {
     return this.takeAll(call, this.lockedCallOf(call, options, false), signal, false);
@@ -215,8 +217,9 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // Releases all keys and starts again, to avoid a deadlock. Inside the transaction, this call postponed waiting for the parallel
-          // calls that use one of its earlier keys. Now the transaction has ended. So a parallel call may be using that earlier key, and
+          // Release all keys and start again, to avoid a deadlock.
+          // Parallel nested calls with the same key run one at a time. While the surrounding transaction was open, this call went on to its
+          // next key without waiting for them. That transaction has now ended. A parallel call may be using this call's earlier key, and
           // waiting for the key that this call has just got.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
@@ -251,8 +254,8 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
-    // This call reuses an outer call's lock, and may first have to wait for parallel calls that reuse it too. The surrounding transactions
-    // must not commit during that wait, so each is told to wait for the running calls.
+    // This call reuses an outer call's lock, and may first have to wait for parallel calls that reuse it too. A surrounding transaction
+    // must not commit during that wait. So tell each one to delay its commit until this call has ended.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
@@ -260,8 +263,10 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether the call will run in an outer transaction instead of beginning its own. Such a call must join the transaction before it waits
-   * for parallel nested calls with the same key. The opposite order would deadlock: see {@link LockedCall}.
+   * Whether the call will run in an outer transaction instead of beginning its own.
+   *
+   * Nested calls with the same key run one at a time. A call that joins a transaction must join it first, and only then wait for those
+   * other calls. The opposite order would deadlock: see {@link LockedCall}.
    */
   private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
@@ -333,9 +338,9 @@ export class LockAcquirer {
   }
 
   /**
-   * Gets a key for a nested call: from a call or transaction around it, or else from the store.
+   * Gets one lock for a nested call. Reuses the lock of a surrounding call or transaction, or else requests the lock from the store.
    *
-   * @param report - undefined if an outer call holds the key, because borrowing from a caller emits no events
+   * @param report - emits the lock events. Undefined if an outer call holds the key, because reusing its lock emits no events.
    */
   private acquireInTree(
     locked: LockedCall,

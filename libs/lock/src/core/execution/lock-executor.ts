@@ -31,8 +31,11 @@ import { LoadShedder } from './load-shedder.js';
 /** The dependencies of a {@link LockExecutor}. */
 export interface LockExecutorParts extends LockAcquirerParts {
   /**
-   * Returns a value that replaces a call's option `transaction`, or undefined to keep the option. This is for keys of `typeormLock()`,
-   * which always run in that strategy's own transaction. It also applies when a test has replaced the strategy through `replaceLocks`.
+   * Overrides a call's option `transaction`: returns the value to use instead, or undefined to keep the option.
+   *
+   * For example, `typeormLock()` begins a transaction itself. If that is the transaction which the call asks for, and `LockModule` has no
+   * option `transactions`, the call's option becomes false. The override also applies when a test has replaced that strategy through
+   * `replaceLocks`.
    */
   readonly implicitTransaction?: (call: CallSpec, options: ResolvedLockOptions) => string | false | undefined;
 }
@@ -57,9 +60,10 @@ export interface LockExecutorParts extends LockAcquirerParts {
  * A **strategy** (`contracts/lock-strategy.ts`) talks to the store: it waits for a lock, renews the lock, and reports a loss.
  * `LockStrategyProvider` chooses one strategy per key.
  *
- * A call waits for each lock, holds it, and releases it. Or the call fails, because a lock is busy, unavailable or lost. A failed release
- * never replaces the method's error. A failed release replaces the method's result only if the lock is a transaction, and its commit fails
- * or a subscriber throws after that commit.
+ * A call waits for each lock, holds it, and releases it. Or the call fails, because a lock is busy, unavailable or lost.
+ *
+ * If the release fails, the caller still gets the method's result or error. The exception is a strategy such as `typeormLock()`, whose
+ * release commits a transaction. If that commit fails, or an ORM subscriber throws after it, that error replaces the method's result.
  *
  * In this file, read `run`, `takeAndRun` and `runAndRelease` first. The executor imports no feature. Some of its steps are public because a
  * batch takes its locks once for many calls, and so runs those steps separately.
@@ -158,8 +162,8 @@ export class LockExecutor {
     if (instrumentation === undefined) return this.runAndRelease(locked, work);
     const event = eventOf(call, locked.key, locked.holds[0]?.granted.strategyName);
     let isReleased = false;
-    // The instrumentation's `hold()` hook may put the work into a queue and then time out, which releases the locks. If the hook still
-    // begins the work later, the work has to take the locks again.
+    // `hold()` is a hook of the application's `LockInstrumentation` that wraps the locked work. The hook may queue the work and then time
+    // out, and the locks are then released. If the queued work still begins later, it has to take the locks again.
     const begin = async (): Promise<T> =>
       this.runAndRelease(isReleased ? await this.acquirer.take(call, locked.options, false) : locked, work);
     const refused = async (refusal: unknown): Promise<never> => {
@@ -196,7 +200,8 @@ export class LockExecutor {
         if (locked.methodEnd !== undefined && locked.deferredError !== undefined) throw locked.deferredError;
         return rejectLazyResult(result, locked.label);
       } catch (error) {
-        // The loss is checked before the rollback, because the rollback may itself end a lock.
+        // Note now whether the lock was lost before the method failed. After the rollback that can't be told, because a rollback may itself
+        // end a lock.
         hasFailedAfterLoss = locked.isLost;
         const finishing = locked.transactions.beforeRollback();
         if (finishing !== undefined) await finishing;

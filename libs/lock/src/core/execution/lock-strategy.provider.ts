@@ -67,7 +67,11 @@ export class LockStrategyProvider {
     return Object.keys(this.options.factories);
   }
 
-  /** @throws {LockConfigurationError} there is no strategy of that name. */
+  /**
+   * Returns the strategy with this name, and builds it at its first use.
+   *
+   * @throws {LockConfigurationError} there is no strategy of that name.
+   */
   get(name: string): LockStrategy {
     const existing = this.built.get(name);
     if (existing !== undefined) return existing;

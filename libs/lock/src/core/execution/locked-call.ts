@@ -70,7 +70,10 @@ export class LockedCall implements Lender, LeasedCall {
    * `succeeded`, which only {@link runAndRecordOutcome} sets.
    */
   private result: 'none' | 'succeeded' | 'failed' = 'none';
-  /** Whether one of the call's locks is a transaction that the release must commit or roll back, as with `typeormLock()`. */
+  /**
+   * Whether releasing this call's locks must also commit or roll back a database transaction. That is so if a strategy such as
+   * `typeormLock()` has begun a transaction to take a lock in.
+   */
   private endsTransaction = false;
   /** Number of calls of {@link runAndRecordOutcome} whose work has not ended, as with an un-awaited `lease.run()`. */
   private running = 0;
@@ -93,13 +96,18 @@ export class LockedCall implements Lender, LeasedCall {
   private whenDone: Latch<void> | undefined;
   /** Whether the locked method is running at the moment. Never true for `acquire()` and `lead()`, which have no method. */
   isInMethod = false;
-  /** Set once an event listener waits for this call's method to end: see `listener-delay.ts`. */
+  /**
+   * Signals the end of this call's method to event listeners that need the same key. Created only when the method has emitted an event and
+   * such a listener waits: see `listener-delay.ts`.
+   */
   methodEnd: Latch<void> | undefined;
   commitsWithSender = false;
 
   /**
-   * @param keys - as the caller has typed them
-   * @param keysToTake - as the store sees them, in the order in which they are taken
+   * Creates a call that has no locks yet.
+   *
+   * @param keys - the call's keys, spelled as the application wrote them
+   * @param keysToTake - the keys as the store sees them, in the order in which they are taken
    */
   constructor(
     readonly label: string,
@@ -333,8 +341,8 @@ export class LockedCall implements Lender, LeasedCall {
   }
 
   /**
-   * Returns the error with which the call rejects. If a lost lock has rolled back all the call's work, the `LockLostError` gets
-   * `isRolledBack`.
+   * Given the error of the call's work, returns the error that the caller gets. If a lost lock has rolled back all the call's work, the
+   * `LockLostError` says so with `isRolledBack`.
    *
    * @param isAfterLoss - whether the work failed after a lock was lost. The loss is then logged, unless the error itself reports it.
    */

@@ -19,8 +19,8 @@ export class MultiKeyWaits implements LaterKeys {
   private current: TrackedLock | undefined;
 
   /**
-   * Creates the tracker for a call in which `typeormLock()` will wait for several consecutive keys in one request. Returns undefined for
-   * any other call.
+   * `typeormLock()` can wait for several consecutive keys of a call in one request. This creates the object that tracks which of those keys
+   * is being waited for. Returns undefined if the call will make no such request.
    *
    * @param begin - records that the call has begun to wait for a key
    */
@@ -74,7 +74,8 @@ export class MultiKeyWaits implements LaterKeys {
   }
 
   /**
-   * `typeormLock()` waits for several keys in the request for a call's first key. If the error is about one of the other keys, returns it.
+   * Returns the key that an error is about, if that is one of the call's later keys. Otherwise undefined. The request for the first key can
+   * fail with such an error, because `typeormLock()` waits for the later keys in the same request.
    */
   keyOf(error: unknown): CallKey | undefined {
     return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;

@@ -6,8 +6,8 @@ import { keyList } from '../features/events/dropped-event-log.js';
 import type { CallList } from '../diagnostics/lock-tracker.js';
 
 /**
- * Logs the waiting calls that the shutdown rejects, because nobody may see their errors, as with the command of a saga. Calls that began to
- * wait after `until` retry, so they are left out.
+ * Logs the calls that the shutdown rejects while they wait for a lock. Their errors may otherwise go unnoticed, as with a command that a
+ * CQRS saga has sent. Calls that began to wait after `until` are left out, because they will retry.
  */
 export function warnOfWaiters(waiting: CallList, until: number): void {
   const keysByLabel = new Map<string, string[]>();
@@ -54,7 +54,11 @@ export function abandonFollowUps(followUps: FollowUps): void {
   );
 }
 
-/** @param counts - the number of unfinished `afterCommit()` callbacks per method */
+/**
+ * Warns that the shutdown is giving up on unfinished `afterCommit()` callbacks.
+ *
+ * @param counts - the number of those callbacks per method
+ */
 function warnOfFollowUps(counts: ReadonlyMap<string, number>, advice: string): void {
   if (counts.size === 0) return;
   const methods = [...counts]

@@ -61,7 +61,8 @@ const sleep = (ms: number): Promise<void> => Promise.race([realTimer(ms), timer(
 interface ApplicationParts {
   readonly jobs?: {
     /**
-     * Stops taking scheduled times of jobs for this server. Resolves when the jobs have been called for the times that were taken already.
+     * Stops this server from reserving further runs of scheduled jobs, so that other servers get them. Resolves when the runs that this
+     * server has already reserved have begun.
      */
     endClaims(): Promise<void>;
     /** Writes the pending records of jobs, and waits for a second at most. */
@@ -143,8 +144,9 @@ export class Shutdown {
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
-    // Events that still wait for a lock `eventTime` from now are dropped. An event that arrives just before that moment would hardly get to
-    // wait. So in the last second, new events are treated as ordinary calls, which may wait a full second during the shutdown.
+    // After `eventTime`, the shutdown drops all events whose handlers still wait for a lock. An event that arrives just before that
+    // deadline would hardly get to wait. So an event that arrives in the last second is treated as an ordinary call, which may wait a full
+    // second.
     events.acceptsUntil = drainingSince + eventTime - SHUTDOWN_STEP_TIMEOUT_MS;
     const eventTimer = setTimeout(() => events.drop(), eventTime).unref();
     await this.waitFor(claims, SHUTDOWN_STEP_TIMEOUT_MS);
@@ -161,19 +163,20 @@ export class Shutdown {
     // Waits until the rejected calls have left the store's queue, and then until the running calls have released their locks.
     await this.waitWhile(anyOf(waiting, isOrdinary), holderTime);
     await this.waitWhile(anyOf(holding), holderTime);
-    // The records of jobs are written here, because the application may close the store's connection in its next hook.
+    // Write the pending status records of scheduled jobs to the store now. The application may close the store's connection in its next
+    // shutdown hook.
     await this.waitFor(jobs?.flush(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
-    // While a message consumer is open, in-process events (`@OnEvent`) are dropped after waiting one second for a lock. An HTTP request may
-    // be awaiting such an event. Before Nest 12.7 (12.8 with a Socket.IO gateway), consumers close only after the last request has ended.
-    // Until then, they keep fetching messages that may be lost.
+    // An HTTP request may be awaiting an `@OnEvent` handler that waits for a lock. Before Nest 12.7 (12.8 with a Socket.IO gateway), Nest
+    // closes its message consumers only after the last request has ended. Meanwhile the consumers keep fetching messages that may be lost.
+    // So while a consumer is open, drop each in-process event that has waited a second for its lock.
     const consumerTimer = setInterval(() => {
       if (consumers?.isAnyOpen === true)
         events.dropInProcessEvents(performance.now() - SHUTDOWN_STEP_TIMEOUT_MS);
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
-    // The shutdown phase `events` waits for the event handlers: up to `eventTime` until they have their locks, and then up to `holderTime`
-    // more until they have finished.
+    // The shutdown phase `events`: lets the event handlers finish. They have until `eventTime` to get their locks, and `holderTime` (the
+    // option `shutdownTimeout`) more to run.
     clearInterval(consumerTimer);
     await this.waitWhile(() => events.backlog.size > 0, eventTime);
     clearTimeout(eventTimer);
@@ -216,8 +219,8 @@ export class Shutdown {
     warnOfHolders(holding);
     events.drops.close();
     await this.waitFor(jobs?.close(), this.waited + SHUTDOWN_STEP_TIMEOUT_MS);
-    // Closes the stores, and waits for that for at least half a second. If the shutdown has used up its time, the other half of its last
-    // second is left for the application to close its own connection pools.
+    // Close the lock stores, and wait for that. If the shutdown has used up its time, the stores still get half a second. The other half of
+    // the shutdown's last second is left for the application to close its own connection pools.
     const closed = strategies.close().finally(() => transactions?.close());
     await this.waitFor(
       closed,

@@ -108,8 +108,9 @@ export class LeaderElection {
         isFirst = false;
         if (await this.runTerm(lease)) return;
       } catch (error) {
-        // Ends the loop silently if the election was stopped, which explains the error. A process that only waits to lead is stopped early
-        // in the shutdown (`signal`). A leader is stopped later (`stop`), so a failure of its work in between is still logged.
+        // If the leader election was stopped, the error is expected, so return without logging it. At shutdown, `signal` aborts first, and
+        // stops a process that is still waiting to lead. A process that leads goes on until `stop` aborts, so its errors are logged until
+        // then.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
         if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
         // Only the first attempt throws a configuration error. A later one can't come from the options: the store may have restarted with a

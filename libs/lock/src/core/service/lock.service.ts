@@ -208,7 +208,10 @@ export class LockService {
     source: (lease: Lease) => Observable<T>,
     options?: Settings<LockAcquireOptions> & { readonly transaction?: false },
   ): Observable<T>;
-  /** Subscribes to a stream inside a lock. This overload accepts an options object that is also used for other calls. */
+  /**
+   * Subscribes to a stream inside a lock. This overload lets you pass an options object that you also use for other calls, and whose
+   * `transaction` is therefore not typed as `false`.
+   */
   observe<T>(
     key: string | readonly string[],
     source: (lease: Lease) => Observable<T>,

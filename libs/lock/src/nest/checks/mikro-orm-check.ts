@@ -36,8 +36,9 @@ export function checkMikroOrmSetup(
   const isHttp = instances.some((each) => each instanceof HttpAdapterHost && Boolean(each.httpAdapter));
   const hasFork =
     (isScoped && options.forkOptions?.useContext === false) || instances.some((each) => isFork(each, orm));
-  // Whether each locked call must check that it runs inside MikroORM's request context. A call needs that context if `MikroOrmModule` has a
-  // `scope`. Some code may run without the context, such as a seed script, and the startup can't foresee that.
+  // If `MikroOrmModule` has the option `scope`, a locked call must run inside MikroORM's request context. That context is not opened
+  // automatically with `registerRequestContext: false`, or without an HTTP server, as in a seed script. The startup can't tell whether such
+  // code opens the context itself, so each call is checked.
   const needsContext = isScoped && (options.registerRequestContext === false || !isHttp);
   source.checkCall = () => {
     if (hasFork) throw new LockConfigurationError(FIXED_FORK_MESSAGE);

@@ -32,7 +32,12 @@ export interface OrmCheckReport {
   readonly missingChoiceMessage: string | undefined;
 }
 
-/** @throws {LockConfigurationError} a locked method could lose updates, or tell other code about rows that are not committed yet. */
+/**
+ * Checks at startup that the locked methods can work safely with MikroORM and Sequelize, if the application uses those.
+ *
+ * @throws {LockConfigurationError} a locked method could lose updates with MikroORM, or a Sequelize hook such as `afterCreate` could act on
+ *   rows that are not committed yet.
+ */
 export function checkOtherOrms(
   modules: ModulesContainer,
   { integrations, defaults }: LockModuleOptions,

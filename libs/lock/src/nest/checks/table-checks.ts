@@ -26,7 +26,11 @@ export class TableChecks {
     }
   }
 
-  /** @throws {LockConfigurationError} a table is still missing. */
+  /**
+   * Repeats the startup checks that didn't find their table, because a migration may have created the table since.
+   *
+   * @throws {LockConfigurationError} a table is still missing.
+   */
   async repeatFailed(): Promise<void> {
     for (const check of this.failed.splice(0)) await check();
   }

@@ -12,7 +12,12 @@ import { classOf } from '../setup/provider-discovery.js';
 import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { StrategyTransactions } from '../setup/strategy-transaction-check.js';
 
-/** @throws {LockConfigurationError} a method must say whether it has a transaction. */
+/**
+ * Checks at startup that locked methods set the option `transaction` where a default could do harm. Does nothing unless `LockModule` has
+ * the option `transactions`.
+ *
+ * @throws {LockConfigurationError} a method must say whether it has a transaction.
+ */
 export function checkTransactionChoices(
   { modules, options, strategies }: Pick<LockedApplication, 'modules' | 'options' | 'strategies'>,
   methods: readonly LockedMethod[],

@@ -46,7 +46,11 @@ export class DistributedLockExceptionFilter implements ExceptionFilter<LockError
     @Optional() @Inject(HttpAdapterHost) private readonly server?: HttpAdapterHost,
   ) {}
 
-  /** @returns the error response for GraphQL and microservices. For HTTP and gateways, this method sends the response itself. */
+  /**
+   * Turns a `LockError` into an error response for the client. For HTTP and gateways, this method sends the response itself.
+   *
+   * @returns the error response for GraphQL and microservices.
+   */
   catch(error: Error, host: ArgumentsHost): unknown {
     if (!(error instanceof LockError)) throw error;
     const errorResponse = errorResponseOf(error, this.options);

@@ -128,7 +128,11 @@ const OPTIONS: OptionNames<LockHttpOptions> = {
   retryAfter: true,
 };
 
-/** @throws {LockConfigurationError} an option is unknown or out of its range. */
+/**
+ * Parses and validates the option `http` of `LockModule`, which sets the statuses and `Retry-After` for lock errors.
+ *
+ * @throws {LockConfigurationError} an option is unknown or out of its range.
+ */
 export function readHttpOptions(settings: Settings<LockHttpOptions>, where: string): LockHttpOptions {
   checkKnownOptions(where, settings, OPTIONS, '');
   const options = parseSettings<LockHttpOptions>(settings, {

@@ -145,8 +145,9 @@ class HandlerRun {
     this.isUnfinished = false;
     this.unsubscribed.removeEventListener('abort', this.onUnsubscribe);
     if (!isStreamed(body) || response === undefined) return this.end();
-    // Nest has unsubscribed, so nobody will read the file: commit and release the lock now. The stream of a `StreamableFile` runs outside
-    // the transaction, so a later commit would only hide the handler's writes from that stream for longer.
+    // The handler has returned a file, but Nest has unsubscribed, as after a timeout or a hang-up. So commit and release the lock now,
+    // without waiting for the response. The file's stream doesn't need the transaction: it runs outside it, and can see the handler's
+    // writes only after the commit.
     if (this.unsubscribed.aborted && body instanceof StreamableFile) return this.end();
     // Nest sends a streamed body after the handler has returned it, so keep the lock until the response is closed.
     waitForClose(response).then(() => this.end(), this.reject);

@@ -90,7 +90,11 @@ interface ListedKey {
   readonly row: string | undefined;
 }
 
-/** @param key - the key's template, or an empty string for a key function */
+/**
+ * Finds out, for the startup log, which strategies may lock a key, and which table row the key locks.
+ *
+ * @param key - the key's template, or an empty string for a key function
+ */
 function describeKey(strategies: LockStrategyProvider, lock: ListedLock, key: string): ListedKey {
   const resource = resourceOf(key);
   const isFixed = lock.resources.includes(resource);

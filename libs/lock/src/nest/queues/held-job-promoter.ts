@@ -45,9 +45,10 @@ export class JobStarter {
   }
 
   /**
-   * Promotes all the delayed jobs at once, so that workers can take them. This is for a queue with a single connection, whose commands
-   * arrive in the order in which they were sent. To keep the jobs in order, the next batch of jobs therefore only has to wait until these
-   * commands are sent, and not for their replies.
+   * Promotes all the given delayed jobs at once, so that workers can take them.
+   *
+   * This is for a queue with a single connection, where commands arrive in the order in which they were sent. The next group of jobs
+   * therefore waits only until these commands are sent. It stays in order without waiting for their replies.
    */
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));

@@ -137,8 +137,10 @@ class JobHolder {
   }
 
   /**
-   * `getJob()` returns a new object, even for a job that is held back until the commit. This makes `waitUntilFinished()` and similar
-   * methods of that object start the job, as they do on the object that `add()` returned.
+   * A job that is added inside a locked call's transaction is held back until the commit. If the call waits for that job, as with
+   * `waitUntilFinished()`, the job must start at once.
+   *
+   * The object from `add()` has methods that do so, but `getJob()` returns a new object. This patches the new object in the same way.
    */
   private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
     if (!hasHoldDelay(fetched)) return;

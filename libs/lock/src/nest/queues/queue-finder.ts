@@ -16,8 +16,8 @@ import { packageOf, type Queue, type QueuePackage } from './bull-adapters.js';
 const MAX_SEARCHED_ENTRIES = 1_000;
 
 /**
- * Plain objects with more properties than the search for queues looks at. Listing a million keys takes half a second, so later searches
- * skip these objects.
+ * Plain objects that have too many properties to search them all for BullMQ and Bull queues, such as a large cache. Later searches skip
+ * these objects, because just listing a million keys takes half a second.
  */
 const oversized = new WeakSet<object>();
 

@@ -26,7 +26,8 @@ export function completeProvider(
 export function checkNoIgnoredProvider(modules: ModulesContainer): void {
   const all = [...modules.values()];
   const lockModule = all.find(({ providers }) => providers.has(STRATEGY_PROVIDER));
-  // If the provider of `LockModule` has been replaced, it may refer to another module's provider, as with `useExisting`. That is fine.
+  // Skip the check if the application has replaced `LockStrategyProvider` inside `LockModule`. The replacement may point to another
+  // module's provider with `useExisting`, and that provider is then not ignored.
   if (lockModule?.providers.get(LockStrategyProvider)?.metatype !== LockStrategyProvider) return;
   const owner = all.find(({ providers }) =>
     [...providers].some(

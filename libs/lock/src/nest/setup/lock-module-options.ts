@@ -232,8 +232,9 @@ export function moduleOptionWarnings(written: LockModuleSettings, where: string)
 }
 
 /**
- * @throws {LockConfigurationError} an option is a getter or method of a class, which Nest's `forRoot` would drop when it copies the
- *   options.
+ * Checks that no option of `LockModule.forRoot` gets lost when Nest copies the options object.
+ *
+ * @throws {LockConfigurationError} an option is a getter or method of a class, which the copy would lack.
  */
 export function checkCopiedOptions(given: object | null): void {
   const copied = Object.keys(given ?? {});
@@ -296,7 +297,11 @@ const ASYNC_OPTIONS: OptionNames<typeof ASYNC_OPTIONS_TYPE> = {
   extraProviders: true,
 };
 
-/** @throws {LockConfigurationError} there is no `useFactory`, `useClass` or `useExisting`, or an option would be ignored. */
+/**
+ * Validates the argument of `LockModule.forRootAsync`.
+ *
+ * @throws {LockConfigurationError} there is no `useFactory`, `useClass` or `useExisting`, or an option would be ignored.
+ */
 export function checkAsyncOptions(options: typeof ASYNC_OPTIONS_TYPE): void {
   if (!(options?.useFactory ?? options?.useClass ?? options?.useExisting)) {
     throw new LockConfigurationError(

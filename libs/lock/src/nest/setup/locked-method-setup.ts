@@ -307,8 +307,8 @@ function overrulesProvider(
 }
 
 /**
- * Finds the original event handler behind a wrapper that `event-consumer-patches.ts` has installed, so that the startup can check whether
- * the handler overrides a locked method. The value is undefined if the class only inherits the handler.
+ * `event-consumer-patches.ts` replaces some event handlers with wrappers. This maps each wrapper to the original handler, so that the
+ * startup can still check whether the handler overrides a locked method. The value is undefined if the class only inherits the handler.
  */
 export const guardedMethods = new WeakMap<object, object | undefined>();
 

@@ -48,9 +48,11 @@ export class StrategyTransactions {
   }
 
   /**
-   * Whether `transaction: false` would have no effect on a method, because its strategy locks inside a database transaction anyway, as
-   * `typeormLock()` does. Returns false if a call's arguments could select another strategy, or if the option switches off a transaction on
-   * a different data source.
+   * Whether a method would run in a transaction even with `transaction: false`. That is so if one of its keys belongs to a strategy that
+   * locks inside a database transaction, as `typeormLock()` does.
+   *
+   * A key is disregarded if a call's arguments could select another kind of strategy for it. The result is also false if the module's
+   * default transaction is on a different data source, because `transaction: false` then switches that one off.
    */
   ignoresFalse(resources: readonly string[], strategy: TransactionParams['strategy']): boolean {
     const params = { strategy, transaction: this.options.defaults?.transaction || true };

@@ -6,7 +6,12 @@ import { MetadataScanner } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
 
-/** @throws {LockConfigurationError} a locked method of the class has `@TsRestHandler`. */
+/**
+ * Checks that no method of a class has both a lock and `@TsRestHandler`. Such a method only returns a handler, which would run after the
+ * lock is released.
+ *
+ * @throws {LockConfigurationError} a locked method of the class has `@TsRestHandler`.
+ */
 export function checkTsRestHandlers(owner: { readonly prototype?: object | undefined }): void {
   const { prototype = {} } = owner;
   const names = new MetadataScanner()

@@ -69,11 +69,12 @@ export class BatchQueue<Call extends BatchCandidate> {
   }
 
   /**
-   * Plans the next lock request, which is sent once for all queued calls. Normally the request waits for a whole `waitTime`, because short
-   * requests would keep losing their place in the store's queue.
+   * Decides how long the next lock request waits. One request is sent for all calls in this queue.
    *
-   * During an outage of the store, the request ends when the oldest call's `waitTime` does. The store's response then tells whether that
-   * call fails as busy or as unavailable.
+   * Normally the request waits for a whole `waitTime`. Shorter requests would keep losing their place among the lock's waiters.
+   *
+   * During an outage of the store, the request waits only for about the time that the oldest call has left. The store's response then
+   * decides whether that call gets a `LockBusyError` or a `LockUnavailableError`.
    */
   request(now: number): StoreRequest {
     const { lastResponse, waitTime } = this;
@@ -99,8 +100,8 @@ export class BatchQueue<Call extends BatchCandidate> {
     const { waitTime } = this;
     this.lastResponse = isUnavailable ? 'unavailable' : 'answered';
     const latest = request.waitTime === waitTime ? request.at : request.at + request.waitTime - waitTime;
-    // A call with `waitTime: 0` stays queued if it arrived after the rejected request was sent. The lock may have become free in between,
-    // so the call deserves a request of its own.
+    // Remove the calls whose `waitTime` is used up, so that they fail. A call with `waitTime: 0` stays queued if it arrived after the
+    // rejected lock request was sent. The lock may have become free in between, so the call gets a new request.
     return this.take(({ since }) => since <= latest || (waitTime > 0 && since + waitTime <= now));
   }
 

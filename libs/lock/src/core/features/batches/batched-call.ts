@@ -20,7 +20,11 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   private reject: ((error: unknown) => void) | undefined;
   private onAbort: (() => void) | undefined;
 
-  /** @param reports - one reporter per key, in the order in which the keys are locked. Each emits the lock events for its key. */
+  /**
+   * Represents one call that waits to be included in a batch.
+   *
+   * @param reports - one reporter per key, in the order in which the keys are locked. Each emits the lock events for its key.
+   */
   constructor(
     readonly batch: BatchPart,
     private readonly reports: readonly LockReporter[],
@@ -58,8 +62,10 @@ export class BatchedCall extends AsyncResource implements BatchCandidate {
   }
 
   /**
-   * Fails this call's wait for the lock, and emits the lock events for that. With `whenUnavailable: 'run'`, the call may already be in a
-   * batch that runs without the lock ({@link part} is set), and the events then say so.
+   * Called when this call did not get its lock. Emits the lock events for that, and rejects the call's wait.
+   *
+   * With `whenUnavailable: 'run'`, the call's items may already be in a batch that runs without the lock ({@link part} is set). The events
+   * then report that the call runs unlocked.
    */
   refused(error: unknown): void {
     const { reports } = this;

@@ -134,7 +134,11 @@ class BatchScheduler {
    */
   private graceEndsAt = 0;
 
-  /** @param call - any one of the queued calls. They all have the same keys and method name, which are read from this one. */
+  /**
+   * Creates an empty queue for calls that may share a batch, and schedules the first request for their lock.
+   *
+   * @param call - any one of those calls. They all have the same keys and method name, which are read from this one.
+   */
   constructor(
     private readonly app: BatchParts,
     private readonly call: CallSpec,
@@ -207,8 +211,8 @@ class BatchScheduler {
     if (isUnavailable && this.options.whenUnavailable === 'run')
       for (const run of runsOf(calls, this.maxItems)) this.runWithoutLock(run, error);
     for (const [index, call] of calls.entries()) {
-      // A `LockBusyError` reports how long a call has waited. The store's error has the duration of the one request that was sent for all
-      // queued calls. Calls that have waited for a different time get an error of their own.
+      // Each call's `LockBusyError` must report how long that call has waited. But one lock request was sent for all queued calls, and the
+      // store's error reports the duration of that request. So a call that has waited for a different time gets a new error.
       const isOwn = !(error instanceof LockBusyError) || (index === 0 && !request.outlastsCalls);
       call.refused(isOwn ? error : this.busy(call, error));
     }

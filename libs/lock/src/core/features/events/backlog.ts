@@ -40,9 +40,10 @@ const MAX_TRIES = 300;
 const MIN_MEASURED_EVENTS = 20;
 
 /**
- * No more events may wait once the waiting events would need this fraction of the free heap after getting their locks. A granted lock takes
- * 2 to 4 KB more, and after an outage all locks are granted at once. The fraction is below 4/5, at which V8 ends a process that keeps
- * collecting garbage.
+ * A limit on the memory of events that wait for locks, as a fraction of the free heap. Beyond it, the heap is treated as full.
+ *
+ * The limit includes the 2 to 4 KB that each lock will take once it is granted, because after an outage all locks are granted at once. It
+ * stays below 4/5, at which V8 ends a process that keeps collecting garbage.
  */
 const FULL_WITH_GRANTS = 3 / 4;
 const MB_PER_GRANT = 4 / 1_024;
@@ -54,8 +55,8 @@ export class Backlog {
   /** The number of waiting events for each handler of a message broker, by the handler's label. */
   private readonly ofBrokers = new Map<string, number>();
   /**
-   * How many events were waiting just before the heap began to fill: in total, and for each handler of a message broker. A comparison with
-   * the current numbers shows which handler has filled the heap.
+   * How many events were waiting for locks just before the heap began to fill: in total (`size`), and per handler of a message broker
+   * (`ofBrokers`). A handler whose number has grown a lot since then is the one that is filling the heap.
    */
   private before = { size: 0, ofBrokers: new Map<string, number>() };
   /** The number of waiting events for each normalized key. */

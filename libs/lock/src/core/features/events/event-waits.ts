@@ -51,7 +51,9 @@ export function limitsWait(
   return (options.waitTime ?? options.whenBusy ?? options.whenUnavailable) !== undefined;
 }
 
-/** What {@link EventWaits.run} needs of `LockRuntime`. */
+/**
+ * The callbacks with which {@link EventWaits.run} runs an event handler, and retries it if it gets no lock. `LockRuntime` provides them.
+ */
 export interface EventRunner<T> {
   /** Whether the running code is inside no lock and no transaction. */
   isOutermost(): boolean;
@@ -93,8 +95,8 @@ export class EventWaits {
     const wait = this.waitOf(call);
     let hasBegun = false;
     /**
-     * Whether there is enough memory for this event to wait for its lock: `enough`, `one try` without waiting, or `none`. Undefined while
-     * the event doesn't get an event handler's long wait, as inside another lock.
+     * Events can wait minutes for their locks, so they may fill the heap. This says whether there is memory for this event: `enough` to
+     * wait, `one try` without waiting, or `none`. Undefined as long as the event doesn't get the long wait, as inside another lock.
      */
     let admission: Admission | undefined;
     const begin = (): void => {
@@ -132,8 +134,9 @@ export class EventWaits {
   /**
    * Acquires one lock for an event handler, and retries until the event's waiting time is used up.
    *
-   * A handler with several keys keeps its earlier locks during this wait. With `typeormLock()`, it releases them and starts again every
-   * five seconds: see `withoutEventWait` in `lock-acquirer.ts`.
+   * A handler with several keys keeps the locks that it already has during this wait. But a held lock of `typeormLock()` occupies a
+   * database connection. A handler with such a lock releases its locks and starts again every five seconds: see `withoutEventWait` in
+   * `lock-acquirer.ts`.
    *
    * A retry can reorder events. With `redisLock()`, for example, an event that retries after an error loses its place in the queue in
    * Redis.
@@ -164,9 +167,10 @@ export class EventWaits {
         return await send({ ...request, waitTime, signal, isPatient: isPatient && maxOutage === undefined });
       } catch (error) {
         if (this.isOver(wait)) throw shutdownError(event.key, event.strategy);
-        // With the module default `whenUnavailable: 'run'`, an event doesn't retry in an outage. The error is thrown, and the executor runs
-        // the method without its lock. `hasResponded` stays true on purpose: that wakes the events which are queued behind this one, so
-        // that they can run too.
+        // If the module's default is `whenUnavailable: 'run'`, an event handler doesn't retry while the store is down. Rethrow the error,
+        // so that the executor runs the handler without its lock.
+        // `hasResponded` stays true on purpose, although the store is down. That wakes the events queued behind this one, so that they can
+        // run too.
         if (maxOutage !== undefined && !own.aborted && error instanceof LockUnavailableError) throw error;
         hasResponded = !own.aborted && !(error instanceof LockUnavailableError);
         if (!own.aborted) {
@@ -176,9 +180,9 @@ export class EventWaits {
         parked = isPatient ? queues.park(wait, endsAt) : undefined;
       } finally {
         queues.delete(key, attempt);
-        // A probe is a request that tests whether the store is back after an outage, and its result can wake the queued events. The result
-        // is reported in a later microtask, when this event is back in its queue. Otherwise newer events for the same key would overtake
-        // this event.
+        // During an outage, events wait in a queue, and one event at a time sends a probe: a request that tests whether the store is back.
+        // Reporting the probe's result can wake the queued events. So report it in a later microtask, when this event is back in its queue.
+        // Otherwise newer events for the same key would overtake this event.
         if (isProbe) void Promise.resolve().then(() => queues.probed(hasResponded));
       }
     }
@@ -223,8 +227,8 @@ export class EventWaits {
    * joins no batch, because the later calls of that batch would inherit its `waitTime: 0`.
    */
   private asOneTry(call: CallSpec, wait: EventWait): CallSpec {
-    // The heap is too full for this event to wait. If the handler would normally wait, a busy lock gives an error whatever `whenBusy` says,
-    // so that the event is not dropped silently.
+    // The heap is too full for this event to wait for its lock. If the handler would normally wait, replace its `whenBusy` with a function
+    // that rejects. Otherwise `whenBusy: 'skip'` would drop the event silently.
     const waits = resolveLockOptions(call.options, this.defaults).waitTime > 0;
     const whenBusy = waits ? (): Promise<never> => Promise.reject(noRoom(wait)) : call.options.whenBusy;
     const options = { ...call.options, waitTime: 0, whenBusy };
@@ -258,8 +262,8 @@ export class EventWaits {
 function withWait(call: CallSpec, wait: EventWait, maxWait: number, now: number): CallSpec {
   if (!wait.isPatient) return { ...call, wait };
   const left = Math.max(0, maxWait - (now - wait.since));
-  // Sets `waitTime` to what is left of the event's total waiting time (`maxWait`). With the option `batch`, the full `maxWait` is used,
-  // because this call's options may be applied to newer calls in the same batch.
+  // An event handler may wait `maxWait` in total, over all its attempts. So this attempt gets the time that is left. A method with the
+  // option `batch` gets the full `maxWait` instead, because newer calls in the same batch may inherit this call's `waitTime`.
   return {
     ...call,
     wait,

@@ -94,14 +94,15 @@ export function waitForSender(
     const strategy = strategyOf(typed);
     const lender = lenderOf(call.outer, strategy, key);
     if (own.some((node) => node === lender?.owner)) continue;
-    // Walks outwards from the code that emitted the event, and makes the listener wait for the first method or transaction that holds the
-    // key. After that wait, this function is called again, and finds any holder further out.
+    // The listener needs a key that the code which emitted the event may hold. Go through the locked methods and transactions around that
+    // code, the innermost first, and wait for the first that blocks the key. After the wait, this function is called again, and finds any
+    // holder further out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
       const blocker = blockingSenderAt(frame, strategy, key, given);
       if (blocker !== undefined) return waitFor(blocker, call, typed, own);
       if (!isScopeFrame(frame) || frame.transaction.begunBy === 'lock' || !frame.transaction.isOpen) continue;
-      // If this transaction was passed in the event or in the listener's arguments, the listener wants to use it. So the listener must not
-      // wait for a method outside the transaction, because the transaction would be over by the time that method ends.
+      // Stop searching if the listener was given this transaction, in the event or as an argument, as in `emit('sold', { manager })`. The
+      // listener wants to use the transaction. If it waited for a locked method further out, the transaction would be over by then.
       if (
         isAmong(frame.transaction, given) ??
         coordinator.findTransactionByHandle(given) === frame.transaction
@@ -132,7 +133,10 @@ function writesWithKeyOf(
   });
 }
 
-/** The values of an event's own data properties. Getters are not run. */
+/**
+ * The values of an object's own properties, without running getters. Used to find a transaction that is passed inside an event or an
+ * argument, as in `{ manager }`.
+ */
 export function valuesOf(event: unknown): readonly unknown[] {
   if (typeof event !== 'object' || event === null || ArrayBuffer.isView(event)) return [];
   return Object.values(Object.getOwnPropertyDescriptors(event)).map(({ value }): unknown => value);
@@ -166,12 +170,13 @@ function blockingSenderAt(
 }
 
 /**
- * Makes a listener's call wait until the method or transaction that emitted the event has ended. If the emitting method awaits the
- * listener's result, the two deadlock, and only a timeout can detect that. So after the timeout the emitting method fails, even if it is
- * merely slow, and the listener proceeds.
+ * Makes an event listener's locked call wait until the method or transaction that emitted the event has ended.
  *
- * @param own - the calls and savepoints that the listener is inside. The wait is recorded on them, so that a deadlock is detected if the
- *   emitting method needs one of them.
+ * If the emitting method awaits the listener's result, the two deadlock, and only a timeout can detect that. At the timeout, the listener
+ * proceeds, and the emitting method fails, even if it was merely slow.
+ *
+ * @param own - the locked calls and savepoints that the listener is inside. They are marked as waiting, so that a deadlock is detected if
+ *   the emitting method waits for one of them.
  */
 function waitFor(
   blocker: BlockingSender,

@@ -1,6 +1,6 @@
 /**
- * The waiting events of one strategy, in one queue per key. A queue keeps the events in order when the strategy rejects them before their
- * time is over, as it does in an outage.
+ * Keeps events in order while their handlers wait for locks. Each lock strategy has one queue per key. If the strategy rejects an event's
+ * request early, as in an outage, the queue holds back ("parks") that event and all later ones. A queue has three states:
  *
  *     open: its events wait in the strategy ── one is rejected ─► paused: that event and all later ones are parked here
  *       ▲                                                           │
@@ -81,7 +81,8 @@ export class EventQueues {
   pause(key: string, order: number, failure: Error): void {
     this.paused.set(key, { failure, parked: this.paused.get(key)?.parked ?? new Set(), isOpening: false });
     for (const attempt of [...(this.attempts.get(key) ?? [])].reverse()) {
-      // Only later events that can retry are aborted. An event never retries if its handler's own options limit the wait (not `isPatient`).
+      // The store has rejected one event's lock request, so abort the requests of later events, which would overtake it. Skip earlier
+      // events. Also skip events that would not retry, because their handler's own options limit the wait (`isPatient` is false).
       if (!attempt.wait.isPatient || attempt.wait.order <= order) continue;
       this.delete(key, attempt);
       attempt.controller.abort(failure);

@@ -11,7 +11,10 @@ const MAX_FIXED_KEYS = 100;
 export class FixedKeys {
   private readonly keys = new Set<string>();
 
-  /** Remembers the keys of one run of a job, up to a limit. Returns true if all of them are remembered, and so are assumed to recur. */
+  /**
+   * Remembers the lock keys of one run of a job, until `MAX_FIXED_KEYS` are remembered. Returns true if all keys of this run are
+   * remembered. The job is then assumed to use these keys again and again.
+   */
   note(keys: readonly string[]): boolean {
     for (const key of keys) {
       if (this.keys.size < MAX_FIXED_KEYS && !isOverlong(key)) this.keys.add(key);

@@ -45,7 +45,7 @@ export type JobEvent = JobEventPayload & {
    */
   readonly siblings: readonly string[];
   readonly at: number;
-  /** The next scheduled time after `at`, as this process has planned it. */
+  /** The job's next scheduled time, as the process that reports this event has planned it. Null if there is none. */
   readonly next: Due | null;
 };
 
@@ -55,8 +55,9 @@ export function afterEvent(jobs: readonly StoredJob[], event: JobEvent, now: Clo
   const found =
     jobs.find(({ schedule }) => schedule === job.schedule) ??
     jobs.find(({ label, schedule }) => label === job.label && !siblings.includes(schedule));
-  // Creates the job's record if there is none. `usedUntil` is set to now, so that the option `catchUp` makes up for no run before now. The
-  // record may be missing because the store has lost its data, and those runs may have happened already. So even `event.at` is too early.
+  // Creates the job's status record if there is none. The record may be missing because the store has lost its data, so earlier runs may
+  // well have happened. The option `catchUp`, which runs missed jobs late, must not repeat them. It ignores scheduled times up to
+  // `usedUntil`, so that is set to now, and not to the earlier `event.at`.
   const old = found ?? {
     ...job,
     since: event.at,
@@ -160,8 +161,8 @@ function withRun(job: StoredJob, run: StoredRun, now: Clocks): StoredJob {
   const isLastSuccess = run.outcome === 'succeeded' && run.tick >= (job.lastSuccess?.tick ?? -Infinity);
   return {
     ...job,
-    // `due` is the first scheduled time that has not run yet, so it moves past each run that has ended. An active run doesn't move it,
-    // because that run may still be waiting for the lock, and may yet be skipped.
+    // `due` is the job's first scheduled time that has not run yet. For each run that has ended, advance `due` to the scheduled time after
+    // that run. Active runs are ignored, because such a run may still be waiting for the lock, and may yet be skipped.
     due: all.reduce((due, each) => (isAlive(each, now) ? due : laterOf(due, each.next)), job.due),
     runs: all.filter((each) => each === ended || active.includes(each)),
     lastSuccess: isLastSuccess ? { ...run, next: undefined } : job.lastSuccess,

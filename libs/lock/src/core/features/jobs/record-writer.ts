@@ -18,8 +18,11 @@ const MAX_WAITING_SKIPS = 20;
 const failingWriters = new WeakMap<JobStore, Set<RecordWriter>>();
 
 /**
- * Writes the events of one job to its record, in the background and one write at a time. An event stays queued until the store has it, or
- * until a newer event replaces it. So only a few events are queued, however long the store is unavailable.
+ * Writes updates, such as "a run has started", to one scheduled job's status record in the store. The writes happen in the background, one
+ * at a time.
+ *
+ * An update stays queued until the store has it, or until a newer update replaces it. So the queue stays short, however long the store is
+ * unavailable.
  */
 export class RecordWriter {
   /** The job's events that are not written yet, the oldest first. Events that replace each other have the same map key: see `topicOf`. */
@@ -50,13 +53,16 @@ export class RecordWriter {
     return this.writingSince === undefined ? 0 : performance.now() - this.writingSince;
   }
 
-  /** Queues an event. Resolves when the store has the event, or when the first attempt to write it has failed. */
+  /**
+   * Queues an update of the job's status record, such as the start of a run. Resolves when the store has the update, or when the first
+   * attempt to write it has failed.
+   */
   async add(event: JobEvent): Promise<void> {
     if (this.isClosed) return;
     if ('run' in event) this.waiting.delete(event.run.id);
-    // A queued update is normally replaced by a newer one with the same `topic`. A `skipped` update must not be replaced, because the
-    // stored record may show its run as started, and nothing else corrects that. So it gets a unique topic, the run's id, unless too many
-    // updates are queued.
+    // Updates of the job's status record are queued by `topic`, and a newer update replaces an older one with the same topic. An update
+    // that says "this run was skipped" must not be replaced, or the record could go on showing that run as started. So its topic is the
+    // run's unique id, unless too many updates are queued already.
     const topic =
       event.kind === 'skipped' && this.waiting.size < MAX_WAITING_SKIPS ? event.run.id : topicOf(event);
     const older = this.waiting.get(topic);

@@ -1,20 +1,21 @@
 /**
- * The record of a job with `oncePerTick`, as the store has it. This file, `job-record-reducer.ts` and `job-status.ts` have only pure functions.
+ * The status record that the store keeps for a scheduled job with `oncePerTick`: its latest runs, and when it is due next. Servers update
+ * the record by reporting events, such as the start of a run.
  *
- *     nest/schedules/job-recorder.ts   makes the events of one job in one process
- *       record-writer.ts               sends them in the background, until the store has them
- *         job-records.ts               reads and swaps the texts of a `JobStore`, also for `LockService.jobs()`
- *           job-record-reducer.ts      what a record becomes after an event
- *           job-status.ts              what a record means
+ *     nest/schedules/ticks/job-recorder.ts   makes the events of one job in one process
+ *       record-writer.ts                     sends them in the background, until the store has them
+ *         job-records.ts                     reads and replaces the JSON in a `JobStore`, also for `LockService.jobs()`
+ *           job-record-reducer.ts            what a record becomes after an event
+ *           job-status.ts                    what a record means
  *
- * - **A key has one text**, with one entry per job. A job is identified by its schedule, or else by its method's name. So a job keeps its
- *   record when one of the two changes, and an hourly and a daily job can share a key.
- * - **Events may come late, twice and in any order.** So runs are ordered by their ticks, and `due` only moves forward.
- * - **Only a tick that was served moves `due`.** A server that starts doesn't change `due`, so a missed tick stays visible.
- * - **A run shows that it is alive** by writing again within its `ttl`. The run's lock proves nothing, because `holdAtLeast` outlives a
- *   crash.
- * - **The record never grants a run.** The claim of the tick does that.
+ * - The store has one JSON text per lock key, with one record per job. So an hourly and a daily job can share a key.
+ * - A job's record is found by the schedule, or else by the method's name. So the job keeps its record when one of the two changes.
+ * - Events may come late, twice and in any order. So runs are sorted by their scheduled times, and the field `due` only moves forward.
+ * - `due` moves past a scheduled time only once that time was served. Starting a server doesn't move it, so a missed run stays visible.
+ * - A run shows that it is alive by writing again within its `ttl`. Its lock is no proof, because `holdAtLeast` outlives a crash.
+ * - The record never decides which server runs the job. A lock for each scheduled time does that.
  *
+ * This file, `job-record-reducer.ts` and `job-status.ts` have only pure functions.
  * Times are milliseconds since 1970, by the clock of the server that wrote them.
  */
 import type { JobRun } from '../../../contracts/job-record.js';

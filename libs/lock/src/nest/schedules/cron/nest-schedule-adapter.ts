@@ -63,7 +63,7 @@ export function nextTickOf(schedule: Schedule | undefined, tick: number): Due | 
 /** For one method with `@Cron` or `@Interval`: tells which scheduled time is firing now, and what the method's current schedule is. */
 interface TickSource {
   readonly now: CurrentTickReader;
-  /** Returns undefined until the scheduler has registered the job. */
+  /** Returns the job's current schedule, or undefined until the scheduler has registered the job. */
   schedule(modules: ModulesContainer): Schedule | undefined;
   callEnded?(): void;
 }
@@ -203,7 +203,7 @@ function wrapWithFilter(filter: TickFilter, instance: object, propertyKey: strin
   return scheduled;
 }
 
-/** If a method has both `@Cron` and `@Interval`, the scheduler uses the upper decorator. */
+/** Whether the scheduler runs a method by its `@Cron`. If the method has `@Interval` too, the scheduler uses the upper decorator. */
 function isCron(method: Method): boolean {
   if (!Reflect.hasMetadata(CRON, method)) return false;
   return (
@@ -305,7 +305,8 @@ function cronTickSource(scheduled: Method): TickSource {
 }
 
 /**
- * Returns undefined if the cron expression never matches, such as 30 February. Only a job that isn't started can have such an expression.
+ * Builds the `Timetable`, which tells when a cron job is due. Returns undefined if the cron expression never matches, such as 30 February.
+ * Only a job that isn't started can have such an expression.
  */
 function timetableOf(job: CronJob): Timetable | undefined {
   try {

@@ -46,10 +46,10 @@ export class IntervalTimetable implements Timetable {
   }
 
   /**
-   * Returns the single run that makes up for the missed runs of an `@Interval` job.
+   * Returns the single late run that makes up for all missed runs of an `@Interval` job.
    *
-   * That run is assigned to the current period, and not to a missed one. A lock per period keeps other servers from repeating a run, and
-   * the lock of an earlier period may have expired already.
+   * Time is divided into periods as long as the interval, and one lock per period keeps servers from repeating a run. The late run uses the
+   * current period's lock, because the lock of an earlier period may have expired already.
    */
   latest(first: Due, time: number): Due {
     return { ...this.dueAt(time), at: this.lastStep(first.at, time) };

@@ -24,7 +24,7 @@ export interface RecordedJob {
   readonly label: string;
   readonly strategy: string;
   readonly ttl: number;
-  /** Returns undefined if no scheduler has registered the job. */
+  /** Returns the job's current schedule, or undefined if no scheduler has registered the job. */
   schedule(): Schedule | undefined;
   /** The schedule texts of the application's other jobs that have the same key. */
   siblings(): readonly string[];

@@ -105,8 +105,9 @@ export class TickReview {
     if (!record || !first || !timetable) return true;
     const now = Date.now();
     if (first.at > now) {
-      // The next run is not due yet, so nothing has been missed so far. With `@Interval`, however, that run may depend on the timer of
-      // another process, which may have died. So if this process's own timer fires only in a later period, check again when the run is due.
+      // The job's next run is not due yet, so nothing has been missed so far.
+      // With `@Interval`, however, each process's timer fires at a different moment. The next run may be due by the timer of a process that
+      // has died, while this process's timer fires only in a later period. In that case, check again when the run is due.
       if (first.tick.at < (recorder.nextAfter(now)?.tick.at ?? 0))
         this.start(Math.min(first.at - now + RECORD_DELAY_MS, MAX_TIMER_MS));
       return true;

@@ -13,7 +13,7 @@ import { watchCalls, type CallWatcher } from '../../../core/features/jobs/job-ca
  */
 const MIN_TTL_MS = 1_000;
 
-/** What one run needs in order to write its state to the job's status record in the store. */
+/** A scheduled job, as one of its runs sees it. The run calls `record` to write its state to the job's status record in the store. */
 export interface RunRecorder {
   readonly label: string;
   readonly ttl: number;
@@ -129,7 +129,8 @@ export class RecordedRun implements CallWatcher {
   }
 
   private async end(outer: { readonly error: unknown } | undefined): Promise<void> {
-    // A decorator above the lock may return without awaiting the locked call. The run ends only when that call has settled.
+    // Wait for the locked call itself before recording the end of the job's run. Another decorator above the lock decorator may have
+    // returned without awaiting that call.
     const failure = (await this.call) ?? outer;
     this.stopBeating();
     const isSkipped = this.call !== undefined && !this.hasEntered && failure === undefined;

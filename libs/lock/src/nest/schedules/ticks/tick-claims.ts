@@ -74,7 +74,7 @@ export class PendingClaims {
   }
 }
 
-/** What a process needs in order to claim a scheduled run of a job, which means to take the lock for that scheduled time (the tick). */
+/** A request for the lock that lets only one server run a job at one scheduled time (the tick). */
 export interface ClaimRequest {
   readonly strategy: LockStrategy;
   /** The job's keys, joined into one string. */
@@ -95,7 +95,11 @@ export class TickRetries {
   private readonly endsAt = performance.now() + MAX_RETRY_MS;
   private delay = MIN_PAUSE_MS;
 
-  /** @param signal - ends the retries */
+  /**
+   * Starts the time limit for retrying one scheduled run.
+   *
+   * @param signal - ends the retries when it aborts
+   */
   constructor(
     private readonly tick: Tick,
     private readonly signal: AbortSignal,
@@ -156,9 +160,9 @@ export async function claimTick({
   waitsForStore,
 }: ClaimRequest): Promise<boolean> {
   const request = { key: claimKey(tick, key), waitTime: 0, ttl, holdAtLeast: claimDuration(tick) };
-  // The time until which a busy lock is tried again. Normally it isn't, because a busy lock means that another server runs the job.
-  // The exception is after an attempt that got no response. That attempt may have taken the lock, which then stays busy for up to one
-  // `ttl`. The value is undefined while the store is unavailable, and is set to about one `ttl` ahead when the store responds again.
+  // A busy lock normally means that another server runs the job, so it is not tried again. But if an attempt of this server got no
+  // response, that attempt may itself have taken the lock, for up to one `ttl`. A busy lock is then retried until `retryBusyUntil`.
+  // That time is undefined while the store is unavailable. When the store responds again, it is set to about one `ttl` ahead.
   let retryBusyUntil: number | undefined = -Infinity;
 
   for (;;) {

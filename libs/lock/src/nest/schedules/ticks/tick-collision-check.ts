@@ -1,14 +1,15 @@
 /**
- * Detects two jobs that compete for the same scheduled time (tick), so that only one of the two would run. Before it runs, a job takes a
- * **claim**: a lock that is named after the job's key and that time. Two jobs collide if they fire at the same time, will also fire next at
- * the same time, and are **rivals**. Jobs are rivals in two cases:
+ * Detects two scheduled jobs of which only one would run, because both need the same lock at the same time. That can happen in two ways:
  *
- * - The jobs have the same key. Both then request the same claim, so a `waitTime` doesn't help.
- * - The jobs share a lock, and one of them doesn't wait for that lock. A claim uses the key as it was typed, so `job:A` and `job:a` each
- *   get their own claim, but then compete for one lock.
+ * - The jobs have the same key. Before a run, a job takes an extra lock, its **claim**, which is named after its key and the scheduled
+ *   time. Only one of the jobs gets that claim, so a `waitTime` doesn't help.
+ * - The jobs share a lock, and one of them doesn't wait for it. A claim uses the key as it was typed, so `job:A` and `job:a` get separate
+ *   claims, but then compete for one lock.
+ *
+ * The code calls such jobs **rivals**. Rivals collide if they fire at the same time, and their next scheduled time is the same too.
  *
  * At startup, the check looks ahead in the schedules, and a collision fails the startup. A collision that can't be foreseen, such as one
- * after `setTime()`, throws when the second job fires the tick.
+ * after `setTime()`, throws when the second job fires.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -48,7 +49,11 @@ interface ScheduledJob {
   claimant(): Claimant | undefined;
 }
 
-/** @throws {LockConfigurationError} two jobs need the same lock at the same scheduled time, so that only one of them would run. */
+/**
+ * Checks at startup that no two jobs will keep each other from running.
+ *
+ * @throws {LockConfigurationError} two jobs need the same lock at the same scheduled time, so that only one of them would run.
+ */
 export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
   const jobs = all.flatMap((job) => {
     const { schedule } = job;
@@ -72,7 +77,11 @@ export function checkTicksDiffer(all: readonly ScheduledJob[]): void {
 export class TickCollisionDetector {
   private readonly lastFired = new Map<Method, Claimant & { readonly tick: Tick }>();
 
-  /** @throws {LockConfigurationError} another job that needs the same lock has just fired for the same scheduled time. */
+  /**
+   * Records that the scheduler has fired a job for a scheduled time.
+   *
+   * @throws {LockConfigurationError} another job that needs the same lock has just fired for the same scheduled time.
+   */
   recordFiring(job: Claimant, tick: Tick): void {
     for (const other of this.lastFired.values())
       if (areRivals(other, job) && isDeepStrictEqual(other.tick, tick)) throw collisionErrorOf(other, job);

@@ -109,7 +109,11 @@ export class TickJob {
    */
   private readonly unclaimed = new WeakSet<Tick>();
 
-  /** @param allJobs - the jobs of the application */
+  /**
+   * Creates the object that runs one scheduled job in this process.
+   *
+   * @param allJobs - returns all jobs of the application
+   */
   constructor(
     private readonly app: JobParts,
     readonly method: JobMethod,
@@ -250,9 +254,9 @@ export class TickJob {
     const [chosen, other] = this.claimsByUpperLock(key) ? [upper, method] : [method, upper];
     const options = resolveLockOptions(chosen.options, app.defaults);
     if (method.catchUp === undefined || options.whenUnavailable !== 'run') return options;
-    // This job has both `catchUp` and `whenUnavailable: 'run'`, which is risky. A run while the store is down leaves no trace in the store,
-    // so `catchUp` would later repeat that run. If the method has two lock decorators, such a run is therefore allowed only if both
-    // decorators have `whenUnavailable: 'run'`.
+    // With `whenUnavailable: 'run'`, the job runs even while the store is down, and the store has no trace of that run. The job's option
+    // `catchUp`, which makes up for missed runs, would later repeat the run. Because of that risk, a method with two lock decorators runs
+    // during an outage only if both have `whenUnavailable: 'run'`.
     return { ...options, whenUnavailable: resolveLockOptions(other.options, app.defaults).whenUnavailable };
   }
 
@@ -278,9 +282,10 @@ export class TickJob {
 
   private targetOf(typed: readonly string[]): Target | undefined {
     const { key: methodKey, options, jobLock } = this.method;
-    // Builds the key under which the store keeps the job's status, and marks its scheduled runs as taken. All releases of the library must
-    // build the same key. So the key is normalized (`report:042` to `report:42`) only if its template has a placeholder, and the decorator
-    // itself has `normalize: true`. Otherwise it stays as the user wrote it.
+    // Builds the key that identifies this job in the store. It names the job's status record, and the locks that mark scheduled runs as
+    // taken.
+    // Servers with different releases of the library must build the same key. So the key normally stays as the user wrote it. It is
+    // normalized (`report:042` to `report:42`) only if its template has a placeholder, and the decorator itself has `normalize: true`.
     const isNormal = options.normalize === true && methodKey.template?.includes('<') === true;
     const given = typed.map((each) => (isNormal ? storedKey(each, options) : each));
     const keys = [...new Set(given)].sort();
