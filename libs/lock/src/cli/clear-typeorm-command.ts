@@ -2,8 +2,12 @@
  * The CLI command `clear-typeorm`. It deletes the rows that `typeormLock()` has left in the lock table, so that an application can switch
  * to another strategy.
  *
- * With `--json`, `clear-typeorm` counts the rows `found`, `deleted` and `left`, the last as `locked`, `heldAtLeast` and `ticks`. `cleared`
- * is false if a key was still locked, or the user didn't confirm.
+ * With `--json`, the command prints how many rows it has `found`, `deleted` and `left`. `left` has one count for each reason to keep a row:
+ * - `locked`: a running call holds the row's lock.
+ * - `heldAtLeast`: the lock's minimum time, the option `holdAtLeast`, is not over.
+ * - `ticks`: the row records that a server has taken one run of a scheduled job.
+ *
+ * `cleared` is false if a key was still locked, or the user didn't confirm.
  */
 import { printable } from '../contracts/keys/lock-key.js';
 import { errorText } from '../sql/database-errors.js';
@@ -21,10 +25,11 @@ import type { CommandIo } from './command-io.js';
 import { withStoreTimeout, UnreachableError, unusableStoreError } from './store-errors.js';
 
 /**
- * Runs `clear-typeorm`. `typeorm-row-cleanup.ts` says why it is safe to delete the rows.
+ * Runs the command `clear-typeorm`, which deletes the rows that `typeormLock()` has left in the lock table. `typeorm-row-cleanup.ts` says
+ * why that is safe.
  *
- * @throws {UnreachableError}
- * @throws {UsageError}
+ * @throws {UnreachableError} the database did not respond in time, or can't be used.
+ * @throws {UsageError} the driver is not installed, or rejects the address.
  */
 export async function clearTypeorm(command: ClearCommand, io: CommandIo): Promise<ExitCode> {
   const database = new Database(command);
@@ -103,7 +108,11 @@ class Database {
   private readonly driver: SqlDriver;
   private connection: SqlConnection | undefined;
 
-  /** @throws {UsageError} the driver is not installed, or refuses the address. */
+  /**
+   * Loads the database driver for the command's address. The connection is opened later, by the first statement.
+   *
+   * @throws {UsageError} the driver is not installed, or rejects the address.
+   */
   constructor(private readonly command: ClearCommand) {
     ({
       sql: this.sql,

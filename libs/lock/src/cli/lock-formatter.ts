@@ -48,9 +48,9 @@ export function formatLockList(
     ]);
   const listed = all ? locks : locks.filter(isNotable);
   const unlisted = locks.length - listed.length + more;
-  // The line that sums up the locks that are not printed says "without waiters" only if that is known to be true. The store returns locks
-  // with waiters first. So once a lock without waiters has appeared (and was filtered out above), no later lock has waiters. A partial list
-  // allows no such conclusion.
+  // The last line counts the locks that are not printed. It may call them locks "without waiters" only if that is known. The store lists
+  // locks with waiters first, so it is known once the filter above has dropped a lock without waiters. It is never known if the store's
+  // list is incomplete (`isPartial`).
   const kind = listed.length < locks.length && !isPartial ? ' without waiters' : '';
   const rows = listed.length === 0 ? [] : [HEAD, ...listed.map(cellsOf)];
   const widths = HEAD.map((_, column) => Math.max(...rows.map((cells) => cells[column]?.length ?? 0)));

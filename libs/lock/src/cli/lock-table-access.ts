@@ -11,7 +11,7 @@ import { sourceOfUrl } from '../stores/sql/drivers/url-settings.js';
 import { type StoreAddress, UsageError } from './argument-parser.js';
 import { databaseAt } from './store-contract.js';
 
-/** What the CLI needs to send statements to the lock table. */
+/** The SQL dialect, the table and the database driver with which the CLI sends statements to the lock table. */
 export interface LockTableAccess {
   readonly sql: SqlDatabase;
   readonly table: LockTable;

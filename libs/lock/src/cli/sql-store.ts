@@ -29,10 +29,12 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
   const { sql, table, driver } = lockTableAt(address, 'The command');
   const connection = new SerialConnection(driver, timeout);
   /**
-   * What the last query found in the lock table of `typeormLock()`:
+   * The outcome of the CLI's last query on the lock table of `typeormLock()`. The CLI uses it to guess whether the application uses that
+   * strategy or `sqlLock()`.
    * - `no table`: the table is missing.
-   * - `schema`: the table may not be read.
-   * - `notices` or `no notices`: whether it has rows that report long-held or long-awaited locks.
+   * - `schema`: the database user may not read the table.
+   * - `notices`: the table has rows in which a process reports a lock that it has held or awaited for long.
+   * - `no notices`: the table was read, and has no such rows.
    */
   let lockTable: 'no table' | 'schema' | 'no notices' | 'notices' = 'no table';
   const query: PurgedDatabase['query'] = async (statement) => {
@@ -63,8 +65,10 @@ export function sqlStore(address: StoreAddress, timeLimit: number): Store {
     (lockTable === 'notices' ||
       (lockTable === 'no notices' && failureIn(driver, error.cause) === 'no table'));
   /**
-   * Awaits a query on the table of `sqlLock()`. If that table can't be read and the application seems to use `typeormLock()` instead, this
-   * returns the fallback `none`. Query the table of `typeormLock()` first, because `isForgiven` decides by that query's result.
+   * Awaits a query on the table of `sqlLock()`. Returns the fallback `none` if that table can't be read, and the application seems to use
+   * `typeormLock()` instead.
+   *
+   * Query the table of `typeormLock()` before you call this, because that query shows which strategy the application seems to use.
    */
   const orElse = async <Result>(response: Promise<Result> | undefined, none: Result): Promise<Result> =>
     (await response?.catch((error: Error) => (isForgiven(error) ? none : Promise.reject(error)))) ?? none;

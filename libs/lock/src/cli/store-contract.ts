@@ -1,4 +1,7 @@
-/** What the CLI's commands need of a store, and the helpers that `redis-store.ts` and `sql-store.ts` share. */
+/**
+ * The interface through which the CLI's commands use Redis or a SQL database, and the helpers that `redis-store.ts` and `sql-store.ts`
+ * share.
+ */
 import { readFileSync } from 'node:fs';
 import type { ConnectionOptions } from 'node:tls';
 import type { LockStrategy, LockStrategyFactory } from '../contracts/lock-strategy.js';

@@ -7,7 +7,10 @@ import { hasUnquoted, MAY_SELECT, readsNothing } from '../../../sql/sql-text-ana
 import { listenToStatements } from './mysql2-statement-listener.js';
 
 export interface ReadCount {
-  /** How many statements on the connection may have read a table. That includes writes, whose triggers may read, and function calls. */
+  /**
+   * How many statements on the connection may have read a table. Writes are included, because their triggers may read. So are function
+   * calls.
+   */
   possible: number;
   /** How many statements on the connection have contained a SELECT, or called a stored procedure. */
   selects: number;
@@ -24,8 +27,8 @@ interface Client {
 }
 
 /**
- * Starts to count, from zero, the statements of a connection that may take a snapshot. Returns undefined if this version of the driver
- * doesn't let the library see its statements.
+ * Starts a new count of the statements on a connection that may read a table. The first such statement takes a REPEATABLE READ
+ * transaction's snapshot. Returns undefined if this version of the driver doesn't let the library see its statements.
  */
 export function countReads(connection: object = {}): ReadCount | undefined {
   const client = connection as Client;
@@ -47,10 +50,10 @@ function countStatement(reads: ReadCount, sql: string): void {
 }
 
 /**
- * Keeps one of the library's own statements from being recorded as a read on this connection. The library counts reads to learn whether a
- * REPEATABLE READ transaction may already have taken its snapshot.
+ * Excludes one of the library's own statements from the count of reads on this connection. That count tells whether the application's
+ * REPEATABLE READ transaction has already taken its snapshot, and so may see outdated rows after a lock.
  *
- * Call this before the statement, and call the returned function after it. Reads that other code sends in between are still recorded.
+ * Call this before the statement, and call the returned function after it. Reads that other code sends in between are still counted.
  */
 export function discountOneRead(client: object): () => void {
   const reads = (client as Client)[COUNT]?.latest ?? { possible: 0, selects: 0 };

@@ -13,15 +13,14 @@ import { familyOf, type Runner, type Source } from './private-members.js';
 
 /** The async context in which another library, such as `typeorm-transactional`, keeps the `EntityManager` of its current transaction. */
 export interface ManagerContext {
-  /** The manager that the running code gets from that library. */
+  /** Returns the `EntityManager` that `typeorm-transactional`, or a similar package, currently gives to the running code. */
   manager(): unknown;
   /**
-   * Lets the commit hooks of `typeorm-transactional` or a similar package wait for the real commit. Inside a locked method, that package's
-   * transaction is only a savepoint, so its hooks would run too early.
+   * Returns a function that postpones the commit hooks of `typeorm-transactional`, or a similar package, until the real COMMIT. Inside a
+   * locked method, the package's transaction is only a savepoint, so its hooks would otherwise run before anything is stored.
    *
-   * Call this right after the transaction's callback has got its `manager`.
-   *
-   * @returns a function that postpones the hooks, or undefined if that package has not begun this transaction.
+   * Call this right after the transaction's callback has got its `manager`. Returns undefined if the package has not begun that
+   * transaction.
    */
   hooksOf?(manager: object): (() => void) | undefined;
 }
@@ -124,8 +123,9 @@ export class DataSourceRecord extends TransactionSource {
   }
 
   /**
-   * Creates a runner only to see what the application's wrappers of `createQueryRunner()` do to a new one. Returns undefined if the
-   * wrappers are known to connect each runner, because the sample would then cost a connection.
+   * Creates a throwaway query runner, to see what the application's wrappers of `createQueryRunner()` do to a new runner. For example, they
+   * may put a tenant id into its `data`. Returns undefined if the wrappers are known to connect each runner, because the throwaway runner
+   * would then occupy a connection of the pool.
    */
   sampleRunner(): Runner | undefined {
     if (this.connectsNewRunners) return undefined;

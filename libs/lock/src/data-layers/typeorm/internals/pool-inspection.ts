@@ -89,7 +89,10 @@ export function nextRequestOf(source: Source): object | undefined {
   return queue?.peekFront?.() ?? queue?.[0];
 }
 
-/** Whether a `pg` pool has an idle connection. Only `pg` queues requests in that state, so this is always false for `mysql2`. */
+/**
+ * Whether a `pg` pool has an idle connection. `pg` briefly queues a request even then, so a queued request alone doesn't mean that the pool
+ * is full. `mysql2` never does that, so this is always false for `mysql2`.
+ */
 export function hasIdleConnection(source: Source): boolean {
   return (poolOf(source)?.idleCount ?? 0) > 0;
 }

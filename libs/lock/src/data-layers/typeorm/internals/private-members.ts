@@ -286,7 +286,7 @@ export function missingRunnerMembers({ driver }: Source): readonly string[] {
   return missingMembers(driver.createQueryRunner('master'), ['transactionDepth', 'broadcaster.broadcast']);
 }
 
-/** The methods of a driver's query runner that a subclass overrides. */
+/** The members of TypeORM's query runner that the library overrides, in the runners that share the connection of a lock's transaction. */
 export interface RunnerMethods<Isolation> {
   isReleased: boolean;
   connect(): Promise<unknown>;
@@ -302,8 +302,11 @@ export interface RunnerMethods<Isolation> {
 type RunnerClass<Isolation> = new (driver: object, mode: 'master') => RunnerMethods<Isolation>;
 
 /**
- * Returns the base class for the runners that share the connection of a lock's transaction. It extends the query runner of the data
- * source's driver. Its `transactionDepth` ignores assignments, and shows the `depth` of the subclass.
+ * Returns a subclass of TypeORM's query runner for this database. The library extends it for the runners that share the connection of a
+ * lock's transaction.
+ *
+ * Those runners compute their own nesting depth. So this class makes TypeORM's `transactionDepth` return their `depth`, and ignores
+ * TypeORM's assignments to it.
  */
 export function runnerClassOf<Isolation>({ driver }: Source): RunnerClass<Isolation> {
   const Runners = driver.createQueryRunner('master').constructor as RunnerClass<Isolation>;

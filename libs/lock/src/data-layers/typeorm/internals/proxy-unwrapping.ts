@@ -15,12 +15,12 @@ export function sourceBehind<T>(provided: T): T {
 }
 
 /**
- * Returns the data source that the library should work with, if Nest provides a proxy of it.
+ * Nest may provide a proxy of a data source. This chooses whether the library works with that proxy, or with the data source behind it.
  *
- * - A proxy that replaces methods is unwrapped. Nest's option `instrument` creates such proxies.
- * - Any other proxy is kept. In a multi-tenant application, it may choose the current tenant's database, or prepare query runners for that
- *   tenant.
- * - A proxy is also kept while its `driver` belongs to another data source.
+ * - If the proxy's `driver` currently belongs to another data source, the proxy is used.
+ * - Otherwise, if the proxy replaces methods, the data source behind it is used. Nest's option `instrument` creates such proxies.
+ * - Any other proxy is used as it is. In a multi-tenant application, it may choose the current tenant's database, or prepare query runners
+ *   for that tenant.
  */
 export function sourceInUse<T extends Record<'driver' | 'createEntityManager' | 'query', unknown>>(
   provided: T,

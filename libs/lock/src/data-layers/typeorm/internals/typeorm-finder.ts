@@ -1,10 +1,14 @@
 /**
- * Finds the application's copy of TypeORM without a data source at hand, so that data sources which are created later can be patched.
- * TypeORM keeps no list of its data sources, and has no event for a new one. The library can't import TypeORM for this, because that would
- * load it into applications that only have it installed, and could get another copy.
+ * Finds the copy of TypeORM that the application has loaded, so that the library can patch data sources that are created after startup.
+ * TypeORM keeps no list of its data sources, and has no event for a new one.
  *
- * A data source may be created at any time, and the library forgets it after `destroy()`. If a bundle includes TypeORM, the library finds
- * TypeORM only through a data source that is a provider, created at startup or by a request-scoped factory.
+ * The library can't simply import TypeORM. That would load it into applications that merely have it installed, and could load a different
+ * copy than the application uses.
+ *
+ * This file can't find a TypeORM that is inside a bundle. The library then finds it only through a data source that is a Nest provider,
+ * created at startup or by a request-scoped factory.
+ *
+ * A data source may be created at any time, and the library forgets it after `destroy()`.
  */
 import { Module } from 'node:module';
 import type { Prototypes } from './private-members.js';

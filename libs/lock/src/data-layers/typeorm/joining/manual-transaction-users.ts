@@ -1,19 +1,21 @@
 /**
- * Handles locked methods that send queries in a **manual transaction**, which is one that the application has begun with
- * `startTransaction()`, although they didn't get that transaction as an argument. `core/call-tree/manual-transactions.ts` says how the
- * transaction still keeps their locks.
+ * Keeps a method's lock until the commit of a **manual transaction**, which is one that the application has begun with
+ * `startTransaction()`. This file is for methods that send queries in such a transaction without getting it as an argument.
+ * `core/call-tree/manual-transactions.ts` says how the lock is kept.
  *
- * Suppose that an interceptor awaits `runner.connect()` and `runner.startTransaction()`, sets `request.manager`, and commits after the
- * route. Once the locked method `sell()` has queried through `request.manager`, its lock lasts until the transaction ends, with these
- * limits:
- * - If `sell()` sends no query in that transaction, the library overlooks the transaction.
- * - The transaction can't keep the lock under `typeormLock()`, or if `sell()` has `batch` and the transaction holds no lock yet. It also
- *   can't if a guard or helper has begun the transaction, because the async context is lost when that function returns. In these cases, the
- *   writes of `sell()` are rejected.
- * - With `transaction: true`, `sell()` gets a separate transaction. That transaction can't see the writes through `request.manager`, and
- *   its rollback doesn't undo them.
- * - Until its first `await`, a function shares its caller's context. So without `await runner.connect()`, the calling code could count as
- *   part of the transaction, and a second `sell()` from there would reuse the lock instead of waiting.
+ * Example: an interceptor awaits `runner.connect()` and `runner.startTransaction()`, sets `request.manager`, and commits after the route.
+ * Once the locked method `sell()` has queried through `request.manager`, its lock lasts until the transaction ends.
+ *
+ * The lock can't be kept in these cases, so the writes of `sell()` are rejected:
+ * - The lock is a `typeormLock()`.
+ * - `sell()` has the option `batch`, and the transaction holds no lock yet.
+ * - A guard or helper function has begun the transaction. Its async context is lost when it returns.
+ *
+ * Further limits:
+ * - If `sell()` sends no query in the transaction, its lock is not kept.
+ * - With `transaction: true`, `sell()` gets a separate transaction, which neither sees nor undoes the writes through `request.manager`.
+ * - The interceptor must await `runner.connect()` first, because a function shares its caller's async context until its first `await`.
+ *   Otherwise the caller seems to be inside the transaction, and its second `sell()` would reuse the lock instead of waiting.
  * - The runner's commit doesn't wait for an un-awaited `sell()`.
  */
 import { callsAround, type HoldingCall } from '../../../core/call/holding-call.js';
@@ -30,10 +32,11 @@ import { levelsAround, type Transaction } from '../../../transactions/state/tran
 const users = new WeakMap<Transaction, WeakMap<HoldingCall, Promise<unknown> | undefined>>();
 
 /**
- * Called when locked calls send a query in a transaction that was begun before them with `startTransaction()`. If possible, their locks
- * then last until that transaction ends. Returns a promise if the query must wait until that is arranged.
+ * Makes the locks of these calls last until the end of a transaction from `startTransaction()`, if that is possible. Called when the calls
+ * send a query in that transaction. Their locks would otherwise be released before the query is committed.
  *
- * @param calls - the running calls that took their locks after the transaction began
+ * @param calls - the running locked calls that took their locks after the transaction began
+ * @returns a promise if the query must wait until the transaction has taken over the locks.
  */
 export function keepLocksOf(
   calls: readonly HoldingCall[],
@@ -47,9 +50,9 @@ export function keepLocksOf(
 }
 
 /**
- * Returns the locked `calls` that surround a callback of this transaction, instead of running inside that callback. Example: a locked
- * method that runs `request.manager.transaction(callback)`. Such a method returns before the transaction commits, so the library must keep
- * its lock until then.
+ * Of the locked `calls`, returns those that were already running when the callback of `transaction()` began. Example: a locked method calls
+ * `request.manager.transaction(callback)` inside the application's open transaction. That method returns before the application commits, so
+ * the library must keep its lock until then.
  */
 export function callsOutside(
   transaction: Transaction,
@@ -82,8 +85,8 @@ export function isUsedAround(transaction: Transaction): boolean {
 }
 
 /**
- * Called when a locked method rolls back a transaction that it has sent queries in. Removes the record that the method uses this
- * transaction. Otherwise the library would take the method's later writes for part of the rolled-back transaction, and reject them.
+ * Forgets that the running locked methods have sent queries in this transaction. Called when such a method rolls the transaction back.
+ * Otherwise the library would treat the method's later writes as part of the rolled-back transaction, and reject them.
  */
 export function forgetUsersAround(transaction: Transaction): void {
   const known = users.get(transaction);
@@ -91,8 +94,8 @@ export function forgetUsersAround(transaction: Transaction): void {
 }
 
 /**
- * A transaction, begun with `startTransaction()`, that keeps these keys locked until its end. The running locked calls share those locks,
- * instead of waiting for them.
+ * A transaction that the application has begun with `startTransaction()`, and the lock `keys` that stay locked until it ends. Locked
+ * methods inside that transaction reuse those locks, because they would otherwise wait for their own transaction.
  */
 export interface KeyOwner {
   readonly transaction: Transaction;
@@ -106,11 +109,11 @@ export interface KeyOwner {
 }
 
 /**
- * Finds an open transaction from `startTransaction()` that already keeps one of the running code's lock keys locked. The code's queries may
- * need that transaction's uncommitted writes.
+ * Finds an open transaction from `startTransaction()` that keeps one of the running method's lock keys locked until its commit. The
+ * method's queries may need the uncommitted writes of that transaction. If there are several in the async context, the innermost one is
+ * returned.
  *
- * This searches the async context from the inside out, and skips `own`, the transaction on the query's own connection. `isCertainOwner` in
- * the result says whether the code certainly belongs to the transaction that was found.
+ * @param own - the transaction on the query's own connection. It is skipped, because the query sees its writes anyway.
  */
 export function keyOwnerAround(source: object, own: Transaction | undefined): KeyOwner | undefined {
   const holds = callsAround().flatMap((call) => (call.isHolding ? call.holds : []));

@@ -1,10 +1,11 @@
 /**
- * Warns when a locked method awaits `outsideLocks()`, and a query in there waits for a row that the method's own transaction has locked.
- * The database sees no deadlock, so both keep waiting.
+ * Warns of a deadlock that the database can't see: a locked method awaits `outsideLocks()`, and a query in there waits for a row that the
+ * method's own transaction has locked.
  *
- * This file watches the query, and not the promise of the work in `outsideLocks()`. A listener on that promise would hide an unhandled
- * rejection, and a derived promise would not be the one that the work has returned. The other ORMs don't show such queries, and get the
- * warning of `slow-wait-warning.ts` instead.
+ * This file watches the queries, and leaves the promise of the `outsideLocks()` callback alone. A listener on that promise would hide an
+ * unhandled rejection, and returning a derived promise would replace the application's own.
+ *
+ * This works only with TypeORM, where the library sees each query. With other ORMs, `slow-wait-warning.ts` warns instead.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { clearInterval, setInterval } from 'node:timers';

@@ -46,14 +46,14 @@ export function asEntityHooks<T>(runner: Runner, broadcast: () => T): T {
 }
 
 /**
- * Checks a statement that a locked method sends outside its transaction, on another connection. The method's rollback would not undo such a
+ * Checks a write that a locked method sends on another connection than that of its transaction. The method's rollback would not undo that
  * write.
  *
- * - Returns an error if the write could have run in the method's transaction. That is so if its runner was created before the call, or
- *   belongs to a copy of the data source.
- * - Logs a warning for other writes, because those would miss an ordinary transaction, too.
+ * Returns an error if the write should have used the method's transaction. That is the case if the write's query runner was created before
+ * the method began, or belongs to a copy of the method's data source. Other writes only cause a warning, because they would be outside an
+ * ordinary TypeORM transaction, too.
  *
- * @param own - the last transaction of the statement's runner
+ * @param own - the latest transaction on the write's own query runner
  * @param call - the transaction or savepoint in which the locked method runs
  */
 export function refusalOfOutsideWrite(

@@ -1,9 +1,10 @@
 /**
- * Decides where a query runs if code inside a transaction sends it on another connection, for example through an injected repository. On
- * that connection, the query could miss the writes of a locked method, or wait for their rows until the commit. So if the query needs what
- * a locked method has written in a transaction, it **joins** that transaction: the library sends it on that transaction's connection
- * instead. A write that belongs to another transaction never joins, because it must survive a rollback of this one. All other queries are
- * sent unchanged.
+ * Chooses the connection for a query that code inside a transaction sends on another connection, for example through an injected
+ * repository. There, the query could miss the uncommitted writes of a locked method, or wait for their rows until the commit.
+ *
+ * - If the query needs such writes, it **joins** the transaction: the library sends it on the transaction's connection instead.
+ * - A write that belongs to a separate transaction never joins, because it must survive a rollback of the outer transaction.
+ * - All other queries are sent unchanged.
  *
  * Read `sendUnjoined`, `sendInLevels` and `sendBeside`.
  */
@@ -68,8 +69,8 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
   if ((others.length === 0 && own?.hasLocks !== true) || CONTROL.test(sql)) return send();
   const record = recordOf(sourceOf(runner));
   const isTransactional = own?.frame?.joinsAllQueries === true;
-  // Looks for a surrounding locked method whose transaction this query would bypass. Methods with a transaction on another data source
-  // (`foreign`) are included, even if they were called inside the query's own transaction.
+  // Looks for a locked method (`call`) that has made this query, although the query won't run in that method's transaction. That includes
+  // every method whose transaction is on another data source (`foreign`), even if the method was called inside the query's own transaction.
   const foreign = levelsAround().filter(({ transaction }) => (transaction.link.source ?? record) !== record);
   const call = [...others, ...foreign].find(
     ({ joinsAllQueries, transaction }) => joinsAllQueries && transaction.isOpen,
@@ -97,11 +98,12 @@ function sendInLevels<T>(query: UnjoinedQuery<T>): Promise<T> {
 }
 
 /**
- * Sends a query of a locked method whose lock already belongs to an outer transaction from `startTransaction()`. If the query needs that
- * transaction's uncommitted writes, it is moved onto the transaction's connection.
+ * Sends a query of a locked method that didn't take its lock itself, but reuses the lock of an outer transaction from `startTransaction()`.
+ * If the query needs that transaction's uncommitted writes, it is moved onto the transaction's connection.
  *
- * Such a query is rejected instead in two cases: if the method also runs inside a second transaction with locks, or if the library can't be
- * sure that the method runs inside the outer transaction.
+ * The query is rejected instead of moved in two cases:
+ * - The method also runs inside a second transaction with locks.
+ * - The outer transaction may have got into the method's async context only by accident (`isCertainOwner` is false).
  */
 function sendAsBorrower<T>(
   query: UnjoinedQuery<T>,
@@ -143,8 +145,8 @@ function withFunctions<T>(
 }
 
 /**
- * Sends a query whose code is inside an application's transaction with locks. The query is moved into that transaction if it needs what
- * locked methods have written there, and otherwise stays on its own connection.
+ * Sends a query that was made inside the application's transaction `around`, but on another connection, as by an injected repository. If
+ * the query needs rows that locked methods have written in that transaction, it is sent on the transaction's connection instead.
  */
 function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promise<T> {
   const { sql, runner, own, send, sendOn } = query;
@@ -155,24 +157,25 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   // The server has already rolled the outer transaction back, so there are no uncommitted writes that this read could miss. The read stays
   // on its own connection.
   if (reads && around.transaction.isLost) return send();
-  // A locked method with a transaction of its own must keep its queries there, so it can't see the outer transaction's uncommitted writes.
-  // `keys` are the lock keys of such a method. Its read is rejected below if the outer transaction has written the same table while it held
-  // one of those keys.
+  // A locked method with its own transaction (`isTransactional`) can't see the outer transaction's uncommitted writes, and its queries are
+  // never moved there. `keys` are that method's lock keys. Its read is rejected below if the outer transaction has written the same table
+  // under one of those locks, because the read would return outdated rows.
   const keys = isTransactional && isApplicationLink(own.link) ? own.link.laterKeys : [];
   const hasSettings = withSettings.has(runner);
   const missed = missedKey(sql, hasSettings && reads ? [...keys, ...around.laterKeys] : keys, around);
   if (missed !== undefined) return Promise.reject(missedWritesError(missed));
-  // A SELECT that calls a stored function may also write. If a locked method sends such a SELECT, it is still treated as a read. That way
-  // it is moved into the outer transaction whenever it may need that transaction's uncommitted writes.
+  // `mayRead` says that the query is treated as a read. That includes a locked method's SELECT of a stored function, although the function
+  // may write. As a read, the SELECT is moved into the outer transaction whenever it may need that transaction's uncommitted writes.
   const mayRead = !hasSettings && (reads || (isRead(sql) && around.laterKeys.length > 0));
   const isIndependent =
     !mayRead &&
     (hasSettings ||
       (own?.isOpen === true && !isInSaveBesideTransaction()) ||
       around.isSuspended?.() === true);
-  // A write may have to wait if its foreign key refers to a row that the outer transaction has updated. So the library assumes that such a
-  // write needs the outer transaction. PostgreSQL doesn't wait for such an update, so there the foreign key is ignored if the write can't
-  // be moved into the outer transaction anyway (`isIndependent`).
+  // `byForeignKey` decides whether a write is treated as needing the outer transaction just because it has a foreign key to a table that
+  // was written there. On its own connection, such a write could block on the referenced row.
+  // PostgreSQL doesn't block on a row that was merely updated. So on PostgreSQL, the foreign key is ignored for a write that can't be moved
+  // into the outer transaction (`isIndependent`), and would otherwise be rejected.
   const byForeignKey = !isIndependent || around.family !== 'postgres';
   const isNeeded =
     !isTransactional &&
@@ -184,10 +187,11 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
   const mayBeNeeded = !isTransactional && mayRead && lockedWrites?.hasUnknownTables === true;
   if (!isNeeded && !mayBeNeeded) {
     const isOpen = !isTransactional && around.transaction.isOpen;
-    // The query stays on its own connection, unless it is a write that may store uncommitted values. Example: a locked method has written
-    // `"order-items"` in the outer transaction, and read it back. If it now updates that table on another connection, the values would
-    // survive the outer rollback, so the update is rejected. The library can't parse that table name, so an update of a table `order` or
-    // `items` is rejected, too.
+    // The query needn't be moved into the outer transaction, so it stays on its own connection. But it is rejected if it may store values
+    // that the outer transaction has not committed, because those values would survive a rollback.
+    // This concerns only tables whose names the library can't parse. Example: a locked method writes `"order-items"` in the outer
+    // transaction, reads the row back, and now updates that table on another connection. The names are matched loosely, so an update of a
+    // table `order` or `items` is rejected, too.
     const continued = around.laterKeys.find((key) => isOpen && lockedWrites?.mayBeContinuedBy(sql, key));
     if (continued !== undefined) return Promise.reject(uncommittedReadError(continued));
     if (!reads && around.family === 'mysql') around.snapshot.noteWriteOutside();
@@ -197,8 +201,9 @@ function sendBeside<T>(query: UnjoinedQuery<T>, around: ApplicationLink): Promis
     const { transaction } = around;
     const { level, firstKey } = transaction;
     // This write needs rows of the outer transaction, but can't be moved there, for example because it has a transaction of its own. So it
-    // must be rejected, unless the outer transaction commits in a moment. That short wait helps un-awaited code, such as an event listener,
-    // whose rejected write would otherwise fail the outer transaction.
+    // is rejected, which also fails the outer transaction.
+    // But the write may come from un-awaited code, such as an event listener. So it first waits a moment, and is sent after all if the
+    // outer transaction commits in that time.
     return transaction.endsSoon().then((hasEnded) => {
       if (transaction.isCommitted) return send();
       throw hasEnded ? independentWriteError(firstKey) : level.refuse(independentWriteError(firstKey));
@@ -311,9 +316,9 @@ function noteJoinedWrite(around: ApplicationLink, own: Transaction | undefined, 
   const { transaction } = around;
   around.lockedWrites?.note(sql, around.laterKeys);
   if (own?.isOpen !== true) return;
-  // The write belongs to a `save()` that has begun its own transaction (`own`). But the library has moved the write into the outer
-  // transaction, so a rollback of the save can't undo the write. Therefore the outer transaction delays its commit until the save has
-  // ended, and fails if the save was rolled back.
+  // This write comes from a `save()`, for which TypeORM has begun a separate transaction (`own`). The library has moved the write into the
+  // outer transaction, so the save's rollback can no longer undo it. The outer transaction therefore waits for the save before it commits,
+  // and fails if the save was rolled back.
   const [inner, outer] = [own.level, transaction.level];
   const stopWaiting = transaction.waitFor('a transaction beside it', true);
   own.onEnd(() => {

@@ -27,9 +27,9 @@ export class LockedWrites {
    */
   private readonly unknown = new Set<string>();
   /**
-   * The lock keys that were held during a read which may have seen uncommitted rows of an unknown table. A table is unknown if the library
-   * can't parse its name, as in `UPDATE "order-items" …`. {@link mayBeContinuedBy} uses these keys to reject a write that would store those
-   * rows' values through another connection.
+   * The lock keys of methods that may have read this transaction's uncommitted rows from a table whose name the library can't parse, such
+   * as `"order-items"`. {@link mayBeContinuedBy} keeps those methods from writing the values back on another connection, where they would
+   * survive a rollback.
    */
   private readonly readUnder = new Set<string>();
   /**
@@ -79,8 +79,8 @@ export class LockedWrites {
   }
 
   /**
-   * Whether a read that was moved into the transaction may have locked rows of this table. A write on another connection would wait for
-   * those rows, and so for its own caller.
+   * Whether a SELECT may have locked rows of this table, after the library moved it from another connection into this transaction. A write
+   * to the table must then be moved too. On another connection, it would wait for this transaction, whose code awaits the write.
    */
   blocksWriteTo(table: string): boolean {
     return [...this.lockingReads].some((read) => mayRead(read, table));
@@ -93,8 +93,8 @@ export class LockedWrites {
   }
 
   /**
-   * Whether `sql`, a write on another connection, may store values that were read from this transaction's uncommitted rows. Such values
-   * would survive a rollback. This returns true after these three steps:
+   * Whether `sql`, a write on another connection, may store values that were read from this transaction's uncommitted rows. Such a write is
+   * rejected, because the values would survive a rollback. This returns true if all of the following have happened:
    *
    * 1. The transaction has written a table whose name the library can't parse, such as `"order-items"`.
    * 2. A method that holds the lock `key` has then read in the transaction, and may have seen that write.

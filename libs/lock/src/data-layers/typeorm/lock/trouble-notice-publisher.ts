@@ -20,8 +20,10 @@ export class TroublePublisher implements LockNotices {
   private readonly drivers = new Set<object>();
 
   /**
-   * @param evict - takes a lock away from a call in this process, which is identified by its fencing token. Resolves to whether that call
-   *   still held the lock.
+   * Prepares to publish this process's long-held and long-awaited locks in the lock table.
+   *
+   * @param evict - takes a lock away from its holder in this process, when another process has requested that. Gets the holder's fencing
+   *   token, and resolves to whether the holder still had the lock.
    */
   constructor(
     private readonly database: () => LockDatabase,

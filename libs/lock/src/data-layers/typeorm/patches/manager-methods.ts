@@ -82,12 +82,12 @@ function transactionAround(manager: Manager, record: DataSourceRecord): HandleTa
 }
 
 /**
- * Runs the callback of a nested `transaction()` in a savepoint. If the outer transaction commits before the savepoint can begin, this calls
- * `afresh` instead, which begins an ordinary transaction.
+ * Runs the callback of a nested `transaction()` in a savepoint.
  *
- * @param isOfSource - true for `dataSource.transaction()`, false for `manager.transaction()`. If true, subscribers get a new query runner
- *   as in plain TypeORM, and its commit event comes when the locked call ends. But if subscribers may already have collected events on the
- *   outer runner, that runner is reused, so that the events stay in order.
+ * @param afresh - begins an ordinary transaction. It is called instead if the outer transaction commits before the savepoint can begin.
+ * @param isOfSource - true for `dataSource.transaction()`, false for `manager.transaction()`. As in plain TypeORM, only the former gives
+ *   subscribers a new `event.queryRunner`. Its commit event is delayed until the locked call ends. The outer runner is reused, though, if
+ *   subscribers may already have collected events on it, so that the events stay in order.
  */
 async function runNested(
   around: HandleTarget,
@@ -101,9 +101,10 @@ async function runNested(
   const { createJoinedRunner, dataSource } = link.source;
   const needsRunner =
     isOfSource &&
-    // The nested transaction gets a query runner of its own for one of two reasons. Subscribers expect a new `event.queryRunner`. Or the
-    // application has begun the outer transaction, and may still use the outer runner inside the callback. With two runners, the library
-    // can tell whose session settings, such as a tenant id, each query needs.
+    // The nested transaction needs its own query runner in either of two cases:
+    // - There are subscribers, which expect a new `event.queryRunner` for each `dataSource.transaction()`.
+    // - The application has begun the outer transaction, and may still use the outer runner inside the callback. Two runners let the
+    //   library give each query the session settings, such as a tenant id, of the right transaction.
     (dataSource.subscribers.length > 0 || link.begunBy === 'application') &&
     transaction.isOpen &&
     !link.hasWrappedEnd &&
@@ -137,11 +138,11 @@ async function runNested(
 }
 
 /**
- * Runs a `save()` or `remove()`. Inside a locked method with a transaction, this creates the save's query runner, before TypeORM would
- * create one. That runner shares the transaction's connection, and must fail the call if the save fails halfway. Only the save's promise
- * shows such a failure.
+ * Runs a `save()` or `remove()`.
  *
- * The save creates no savepoint there, which spares two round trips.
+ * Inside a locked method with a transaction, the save runs directly in that transaction. It gets no savepoint, which spares two round
+ * trips. So if the save fails halfway, the whole locked call must fail. To notice that, this function creates the save's query runner
+ * itself, and lets that runner watch the save's promise.
  */
 export function runSave(manager: Manager, save: (manager: Manager) => Promise<unknown>): Promise<unknown> {
   const given = manager.queryRunner;

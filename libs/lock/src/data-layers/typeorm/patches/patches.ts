@@ -10,12 +10,15 @@
  *   source gets no new property, and each patch acts on its `this`, so a copy of a data source keeps its own behaviour.
  * - **Data sources that are not patched** share those classes. For them, the patches only warn of a write that misses a lock's transaction,
  *   and keep a lock until a write inside it has ended. The lock is not kept for a raw `query()` of such a data source.
- * - **Without any lock**, no query is rewritten, and late work is left to TypeORM. But a nested `transaction()` gets a proxy of the
- *   manager, and has priority on the connection: other queries of the outer transaction wait until the nested one ends or is idle. The
- *   outer commit also waits for the nested transaction, for 10 seconds, and then fails if that has written. If the nested rollback undoes a
- *   write of other code, the outer transaction fails. One kind of late work is not left to TypeORM: if a nested transaction outlives the
- *   outer one, its later writes are rejected. On databases other than PostgreSQL, MySQL and MariaDB, each commit waits for one pass of the
- *   event loop.
+ *
+ * **Without any lock**, no query is rewritten, and queries after a transaction's end are left to TypeORM. Only these things change:
+ *
+ * - The callback of a nested `transaction()` gets a proxy of the manager.
+ * - Other queries of the outer transaction wait until the nested transaction ends or is idle.
+ * - The outer commit waits 10 seconds for an unfinished nested transaction. It then fails if the nested transaction has written.
+ * - If a nested rollback undoes a write of other code, the outer transaction fails.
+ * - If a nested transaction outlives the outer one, its later writes are rejected.
+ * - On databases other than PostgreSQL, MySQL and MariaDB, each commit waits for one pass of the event loop.
  *
  * A **transactional call** is a call with `transaction: true` or `typeormLock()`. A query **joins** a transaction when it is sent on that
  * transaction's connection, although its code has requested another connection.
@@ -145,12 +148,13 @@ const patchOfSave: Patches<Manager>[string] = (_save, request: [], self, native:
 
 const MANAGER_PATCHES: Patches<Manager> = {
   /**
-   * Makes a lock that is taken inside the callback last until the commit. The locks around the transaction are kept until its end, even if
-   * it is not awaited.
+   * The patch of `manager.transaction(callback)`:
    *
-   * Inside another transaction on the same connection, the transaction becomes a savepoint. That savepoint waits for the connection, so
-   * that parallel savepoints don't undo each other. Inside a locked call with a transaction, this throws for an isolation level that is
-   * stricter than that of the call's transaction.
+   * - A lock that is taken inside the callback lasts until the commit.
+   * - If a locked method begins the transaction, its lock lasts until the transaction ends, even if the method doesn't await it.
+   * - Inside another transaction on the same connection, the transaction becomes a savepoint. Parallel savepoints wait for each other, so
+   *   that the rollback of one doesn't undo another.
+   * - Inside a locked method with a transaction, this throws if it is asked for a stricter isolation level than the method has.
    */
   transaction(_begin, request: [], manager, native: ManagerMethod) {
     patchAtUse(sourceOf(manager));
@@ -195,10 +199,11 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   ...Object.fromEntries(ENTITY_EVENTS.map((name) => [name, patchOfHooks])),
 
   /**
-   * Rejects a `save()` that would undo another session's change: see `stale-saves/stale-save-check.ts`.
+   * The patch of the method that runs the `beforeUpdate` hooks. It rejects a `save()` that would undo another session's change: see
+   * `stale-saves/stale-save-check.ts`.
    *
-   * Like all entity hooks, `beforeUpdate` also gets its `event.queryRunner` recorded in the async context. So a locked method that the hook
-   * calls may write through that runner.
+   * As for all entity hooks, it also records `event.queryRunner` in the async context. If the hook calls a locked method, the method's
+   * writes through that runner are then allowed, although they are outside its transaction.
    */
   broadcastBeforeUpdateEvent(broadcast, request: UpdateEvent, { queryRunner }) {
     const broadcasting = asEntityHooks(queryRunner, () => broadcast(...request));
@@ -207,11 +212,12 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   },
 
   /**
-   * Records the values of loaded entities before `@AfterLoad()` changes them. With those, the library later detects a `save()` that would
-   * undo another session's change.
+   * The patch of the method with which TypeORM calls its subscribers. It acts on two kinds of events:
    *
-   * For `afterTransactionCommit` and `afterTransactionRollback`, this records `event.queryRunner` in the async context. So a locked method
-   * that the hook calls may write through that runner.
+   * - At a load, it records the entities' values before `@AfterLoad()` changes them. The library uses those to detect a `save()` that would
+   *   undo another session's change.
+   * - For `afterTransactionCommit` and `afterTransactionRollback`, it records `event.queryRunner` in the async context. If the hook calls a
+   *   locked method, the method's writes through that runner are then allowed, although they are outside its transaction.
    */
   broadcast(broadcast, request: [string, EntityMetadata, object[]], { queryRunner }) {
     const [event, metadata, entities] = request;
@@ -222,14 +228,18 @@ const BROADCASTER_PATCHES: Patches<{ readonly queryRunner: Runner }> = {
   },
 };
 
-/** The patches of query runners, only for PostgreSQL, MySQL and MariaDB. The parameter's `query` is TypeORM's own method. */
+/**
+ * Returns the library's wrappers for the methods of a query runner, on PostgreSQL, MySQL and MariaDB. `query` is TypeORM's original method.
+ */
 function runnerPatches({ query }: Runner): Patches<Runner> {
   return {
     /**
-     * Records that a transaction begins, so that a locked method that gets this runner or its manager can run in that transaction. If the
-     * application calls `startTransaction()` itself, and not through `transaction()`, the transaction is also recorded in the caller's
-     * async context. It can then keep the lock of a method that sends queries in it without getting it as an argument. `afterCommit()`
-     * finds the transaction there, too.
+     * The patch of `startTransaction()`. It records the new transaction, so that a locked method can run in it when it gets this runner or
+     * its manager as an argument.
+     *
+     * If the application calls `startTransaction()` directly, and not through `transaction()`, the transaction is also recorded in the
+     * async context. There, `afterCommit()` can find it. And if a locked method sends queries in it without getting it as an argument, the
+     * method's lock can be kept until the commit.
      */
     startTransaction(start, [isolation]: [string?], runner) {
       if (standIns.has(runner)) return Promise.resolve();
@@ -239,18 +249,22 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
     },
 
     /**
-     * Sees the COMMIT or ROLLBACK of the application's transaction, and then releases the locks that were taken inside it. Once that
-     * transaction has a lock, its queries run one at a time, and writes that come after its rollback are rejected. On MySQL and MariaDB, a
-     * read that would get rows from before the lock gets `LOCK IN SHARE MODE`, or is rejected where that doesn't help. Once the transaction
-     * has a lock or fencing token in this database, statements that would end it early are rejected.
+     * The patch of `query()`, which every TypeORM query passes. All queries get the checks in `transactions/guards`. A locked method's
+     * write is rejected if it would run outside the method's transaction (`joining/outside-write-check.ts`).
      *
-     * Code inside that transaction may send a query on another connection. Such a query is moved into the transaction if it needs a table
-     * that a locked call has written there, or if it is a read after a write whose table the library couldn't tell. If that query belongs
-     * to another locked call with its own transaction, it is rejected instead. On PostgreSQL, a query that is not moved is cancelled after
-     * it has waited 5 seconds for a row of the idle transaction. A query in `outsideLocks()` only gets a warning.
+     * In a transaction that the application has begun:
+     * - The COMMIT or ROLLBACK releases the locks that were taken inside the transaction.
+     * - Once the transaction has a lock, its queries run one at a time. Writes that come after its rollback are rejected.
+     * - On MySQL and MariaDB, a read could return rows from before the lock. It gets `LOCK IN SHARE MODE`, or is rejected if that doesn't
+     *   help.
+     * - Once the transaction has a lock or fencing token in this database, statements that would end it early are rejected.
      *
-     * Each query also passes the checks in `transactions/guards`, and a write that would miss its call's transaction is rejected
-     * (`joining/outside-write-check.ts`).
+     * If code inside that transaction sends a query on another connection, as an injected repository does:
+     * - The query is moved into the transaction if it needs a table that a locked method has written there.
+     * - Every read is moved once the library has failed to parse the table name of such a write.
+     * - The query is rejected instead of moved if it comes from another locked method with its own transaction.
+     * - On PostgreSQL, a query that is not moved is cancelled after it has waited 5 seconds for a row that the idle transaction has locked.
+     *   Inside `outsideLocks()`, it only causes a warning.
      */
     query(_send, [sql, ...more]: [string, ...unknown[]], self, native: Runner['query']) {
       const instead = standIns.get(self);
@@ -261,9 +275,11 @@ function runnerPatches({ query }: Runner): Patches<Runner> {
     },
 
     /**
-     * Rejects or rewrites a stream in the same cases as a query. A stream that is moved from another connection into a transaction is read
-     * into memory. In a transaction with a lock or fencing token in this database, a stream has the connection until it is read, and the
-     * end of the transaction closes the stream.
+     * The patch of `stream()`. It rejects or rewrites the stream's SQL in the same cases as the patch of `query()`.
+     *
+     * - If the library moves a stream from another connection into a transaction, it reads all rows into memory.
+     * - If the transaction has a lock or fencing token in this database, other queries wait until the stream is fully read. The end of that
+     *   transaction closes the stream.
      */
     stream: (_open, [sql, ...more]: [string], self, native: Runner['stream']) =>
       openStream(self, sql, (runner, text) => native.call(runner, text, ...more)),

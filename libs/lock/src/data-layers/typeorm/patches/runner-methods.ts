@@ -38,10 +38,13 @@ export function aroundCallback<T>(begin: () => T): T {
 }
 
 /**
- * Creates the `ApplicationLink` that tracks a transaction that the application begins on this runner. Returns undefined for a nested
- * transaction, for that of a lock, and on a data source that is not patched.
+ * Called when the application begins a transaction on this runner. Returns an object that tracks the transaction, in case a lock is taken
+ * inside it later.
  *
- * @param query - TypeORM's own `query` of the runner
+ * Returns undefined if there is nothing new to track: the transaction is nested, or belongs to a locked call, or the data source is not
+ * patched.
+ *
+ * @param query - TypeORM's original `query` method, without the library's patch
  */
 export function noteBegin(
   runner: Runner,
@@ -94,9 +97,9 @@ export function sendQuery(
     return native(runner, sql);
   }
   const route = (): Promise<unknown> => {
-    // Fast path: a query in a transaction that a locked call has begun was already checked, and is sent at once. That is not safe while any
-    // transaction from `startTransaction()` keeps a lock (`hasKeptHolds`). The query may need that transaction's uncommitted writes, so it
-    // is routed below.
+    // Fast path: if a locked call has begun this query's transaction, the query was already checked, and is sent at once.
+    // The exception is while any transaction from the application's `startTransaction()` keeps a lock (`hasKeptHolds`). The query may then
+    // need that transaction's uncommitted writes, which the code below checks.
     if (joined?.begunBy === 'lock' && !hasKeptHolds()) return native(runner, sql);
     const own = applicationLinkOf(sender);
     if (own?.hookSettings.hasStarted === false) own.settings.noteStart(sql, parameters);
@@ -147,8 +150,9 @@ export function releaseRunner(runner: Runner, release: () => Promise<void>): Pro
   const link = applicationLinkOf(runner);
   if (link === undefined) return release();
   const { isCommitted, isUnderLock, root } = link.transaction;
-  // Replaces the released runner's reference to its finished transaction with a placeholder, so that the transaction can be
-  // garbage-collected. V8 collects TypeORM's runners late, and keeping a transaction alive with each costs 10 microseconds per transaction.
+  // The released runner still refers to its finished transaction. This replaces that reference with a shared placeholder, so that the
+  // transaction can be garbage-collected early. V8 collects TypeORM's runners late, and keeping the transaction until then costs about 10
+  // microseconds.
   if (isCommitted && !isUnderLock && root.isForgotten) registerTarget(runner, COMMITTED);
   warnIfLeftOpen(runner);
   const returnToPool = (): Promise<void> => {

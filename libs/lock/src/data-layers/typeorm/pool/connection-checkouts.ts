@@ -48,9 +48,10 @@ export class HookFailure extends Error {
 }
 
 /**
- * What a call of `typeormLock()` needs to take a connection, once no other call of this process is ahead of it for the same key.
- * - `position`: where its request belongs in the pool's queue.
- * - `permit`: its right to use a connection, within the limit of the option `maxConnections`.
+ * The permission for a call of `typeormLock()` to take a connection from the pool. A call gets it once no other call of this process is
+ * ahead of it for the same key.
+ * - `position`: the place in the pool's queue to which the call's request is moved forward.
+ * - `permit`: the call's share of the option `maxConnections`, which limits the connections of all locks.
  */
 export interface Admission {
   readonly position: PoolQueuePosition;
@@ -138,10 +139,11 @@ export class Checkouts {
   }
 
   /**
-   * How many milliseconds the running call may be delayed to keep the pool's last connection free.
+   * How many milliseconds the running locked call may be delayed, so that it doesn't take the pool's last free connection.
    *
-   * The delay is a small share of the call's `holdAtMost`, because the call may already hold its lock, for example in Redis. There is no
-   * delay if another call that has a connection has started this one, because the last connection is kept for such work.
+   * The call may already hold its lock, for example in Redis. So the delay is only a small share of its maximum time with the lock
+   * (`holdAtMost`). There is no delay if the call was started by a locked method that already has a connection. The last connection is kept
+   * free for exactly such work.
    */
   private maxReserveWait(wait: WaitLimit): number {
     if (startingCall(this.record.pool) !== undefined) return 0;
@@ -233,14 +235,14 @@ export class Checkouts {
 const POOL_WATCH_MS = 200;
 
 /**
- * A locked call may be delayed so that the pool's last connection stays free for other work. This limits the delay to a share of the call's
- * option `holdAtMost`, its maximum time with the lock.
+ * The longest delay for a locked call that would take the pool's last connection, as a share of the call's maximum time with the lock (the
+ * option `holdAtMost`). The library delays such calls to keep one connection free for other work.
  */
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**
- * A locked call may be moved ahead in the pool's queue, to make up for the time that it has waited for its lock. If more calls than this
- * use or await a connection, no call is moved. Each move rebuilds the queue, so many moves would take quadratic time.
+ * The number of locked calls that use or await a connection, above which none of them may jump ahead in the pool's queue. A call normally
+ * jumps ahead to make up for its wait for the lock. But each jump rebuilds the queue, so many jumps would take quadratic time.
  */
 const MAX_OVERTAKING_CALLS = 500;
 

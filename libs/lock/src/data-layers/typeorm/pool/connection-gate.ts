@@ -21,7 +21,7 @@ class LockQueue extends FifoMutex {
   changed: Latch<void> | undefined;
 }
 
-/** The right to use one of the `maxConnections`. */
+/** A locked call's right to use one connection of the pool. The option `maxConnections` limits how many permits exist at a time. */
 export interface Permit {
   /** Records that the pool has given the call a connection. */
   markConnected(): void;
@@ -46,7 +46,12 @@ export class ConnectionGate {
   /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
   private readonly nesting = new Map<object, number>();
 
-  /** @param connectionWaitTime - how many milliseconds a call with `waitTime: 0` waits while other locks use all connections */
+  /**
+   * Creates the empty queues in which locked calls wait before they take a connection.
+   *
+   * @param limit - returns how many connections all locks may use together: the option `maxConnections`
+   * @param connectionWaitTime - how many milliseconds a call with `waitTime: 0` waits while other locks use all those connections
+   */
   constructor(
     private readonly limit: () => number,
     private readonly connectionWaitTime = 0,
@@ -122,10 +127,10 @@ export class ConnectionGate {
   }
 
   /**
-   * Finds out why a call has timed out in a lock's in-memory queue. Either the lock is busy, or the call at the front of the queue merely
-   * lacks a connection. To tell which, this waits until the front call is no longer waiting for a connection.
+   * Finds out why a call has timed out while it waited in this process's queue for a lock. Either the lock is busy, or the head of the
+   * queue is only waiting for a database connection. To tell which, this waits until the head has stopped waiting for a connection.
    *
-   * @returns the front call's stage, such as `holding`. Undefined if the timed-out call has reached the front itself.
+   * @returns what the head of the queue is doing then, such as `holding` the lock. Undefined if the timed-out call has become the head.
    * @throws {ResponseTimeout} no connection came in time.
    */
   async waitUntilFirstConnects(name: string, wait: WaitLimit): Promise<Stage | undefined> {
@@ -213,11 +218,11 @@ export class ConnectionGate {
   }
 
   /**
-   * Awaits `connected` within the call's time limits. That promise resolves when this call may take a connection, or when the call ahead of
-   * it in the queue has one. A timeout throws an error that names the likely cause.
+   * Waits for the promise `connected`, which resolves when a locked call no longer has to wait for a database connection. Throws a timeout
+   * error that names the likely cause if that takes too long.
    *
-   * The limit is normally the call's `waitTime`. But `waitTime: 0` only means "don't wait for another holder of the lock". So for such a
-   * call, the limit is the option `connectionWaitTime`.
+   * The time limit is normally the call's `waitTime`. But `waitTime: 0` only means "don't wait for another holder of the lock". So for such
+   * a call, the limit is the option `connectionWaitTime`.
    */
   private async untilConnected(connected: Promise<void>, wait: WaitLimit): Promise<void> {
     const isWithin = (limit: number): Promise<boolean> =>

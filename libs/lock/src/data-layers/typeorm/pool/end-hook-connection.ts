@@ -14,15 +14,19 @@ export class EndedConnection {
   private areHooksOver = false;
   private isUnclean = false;
 
-  /** @param onRelease - called just before the connection goes back to the pool */
+  /**
+   * Keeps the connection of a locked call whose transaction has just ended, for hooks such as `afterTransactionCommit`.
+   *
+   * @param onRelease - called just before the connection goes back to the pool
+   */
   constructor(
     private readonly connection: PooledConnection,
     private readonly call: ConnectedCall,
     source: DataSourceRecord,
     private readonly onRelease: () => void,
   ) {
-    // `giveUpConnection` resolves a deadlock: a hook such as `afterTransactionCommit` occupies this connection, and waits for a second one
-    // while the pool is full. The library calls it at once if locked calls fill the pool, and otherwise after a few seconds without
+    // A hook such as `afterTransactionCommit` may occupy this connection while it waits for a second one from a full pool. The library
+    // breaks that deadlock by calling `giveUpConnection`: at once if locked calls fill the pool, and otherwise after a few seconds without
     // progress.
     // The connection is closed instead of reused, because the hook may not have reset its session settings yet.
     call.giveUpConnection = () => {

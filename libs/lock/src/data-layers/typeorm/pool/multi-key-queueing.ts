@@ -1,8 +1,8 @@
 import type { ConnectionGate } from './connection-gate.js';
 
 /**
- * How long a call with several keys may block the in-process queue of a key that it has not yet requested from the database. The time
- * starts when the call gets its connection. It is short, because that key may be free, and other calls wait for it behind this one.
+ * How long a call with several keys may stay at the front of this process's queue for a key, without requesting that key from the database.
+ * The time starts when the call gets its connection. It is short, because the key may be free while other calls wait in its queue.
  */
 const MAX_UNUSED_TURN_MS = 100;
 
@@ -14,28 +14,31 @@ const MAX_UNUSED_TURN_MS = 100;
  *     take ───────────► markConnected ─────────────► use, per key
  *     waits in memory   unused turns end in 100 ms   the turn ends with the database's response
  *
- * So while one call holds a busy key, the next call waits for the key in the database, and all others wait in memory. A call whose
- * `waitTime` ends in memory is rejected there. If hundreds of such calls queried the database instead, they would fill the pool, and would
- * be told that the database is unavailable.
+ * So for a busy key, only one call waits in the database, and all others wait in memory. If a call's `waitTime` ends in memory, it fails
+ * without querying the database. Hundreds of such queries would fill the pool, and the calls would report the database as unavailable.
  *
  * The turns can't cause a deadlock. Calls take them in the order of the locks' names, and hold nothing in the database while they do so.
- * And a call that has to wait in the database gives up its later turns, because the holder of its key may need one of them.
+ * A call that has to wait for one key in the database gives up its turns for its other keys, because that key's holder may need them.
  */
 export class LaterKeyTurns {
   private readonly names = new Set<string>();
   private timer: NodeJS.Timeout | undefined;
 
-  /** @param first - the name of the first lock that the call will take. The call is already at the head of that lock's in-process queue. */
+  /**
+   * Prepares one call with several keys to wait in this process's queue for each key.
+   *
+   * @param first - the name of the first lock that the call will take. The call is already at the front of that lock's queue.
+   */
   constructor(
     private readonly gate: ConnectionGate,
     private readonly first: string,
   ) {}
 
   /**
-   * For a call that locks several keys: waits until the call is first in the in-memory queue of each further key.
+   * Waits until a call that locks several keys is at the front of this process's queue for each of those keys.
    *
-   * @param later - the call's keys after its first one
-   * @param enter - waits until the call is first in one key's queue, and rejects if that doesn't happen in time
+   * @param later - the call's keys after its first one. The call is already at the front for the first.
+   * @param enter - waits in the queue of one key, and rejects if the call doesn't reach the front in time
    */
   async take<Key extends { readonly name: string }>(
     later: readonly Key[],
@@ -65,8 +68,8 @@ export class LaterKeyTurns {
   }
 
   /**
-   * Runs `request`, which asks the database for the lock `name`. The call may be at the front of that lock's in-memory queue. If so, it
-   * leaves the queue when the database responds, so that the next call in the queue can go on.
+   * Runs `request`, which asks the database for one of the call's locks (`name`). If the call is at the front of this process's queue for
+   * that lock, it leaves the queue when the database responds. The next call in the queue can then go on.
    */
   use<T>(name: string, request: () => Promise<T>): Promise<T> {
     if (!this.names.delete(name)) return request();

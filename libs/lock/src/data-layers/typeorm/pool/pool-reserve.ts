@@ -2,21 +2,24 @@ import { AdmissionQueue } from './admission-queue.js';
 import { ResponseTimeout, type WaitLimit } from '../internals/call-wait-limit.js';
 
 /**
- * Keeps the pool's last connection free of locked calls with a transaction. Such a call may await work that needs another connection, as in
- * `await outsideLocks(…)`. If locked calls had all connections, that work would wait for ever.
+ * Keeps the pool's last connection free, by delaying a locked call that would take it for its transaction. Locked methods may await work
+ * that needs another connection, as in `await outsideLocks(…)`. If they occupied all connections, that work would wait for ever.
  *
- * This only delays a call, and never fails it or uses up its wait time. A call requests the last connection anyway in these cases:
+ * The delay never fails a call, and doesn't use up its `waitTime`. The delayed call takes the last connection after all in these cases:
  *
- * - No other call has ended for five seconds, or for a third of the `waitTime` if that is shorter. The others may be waiting for this call.
- * - The call has waited here for its `waitTime`. With `typeormLock()` that is the decorator's option, and otherwise the option of
+ * - No other locked call has ended for five seconds, so the others may be waiting for this one. A third of the `waitTime` is used instead
+ *   if that is shorter.
+ * - The delay has lasted a whole `waitTime`. With `typeormLock()` that is the decorator's option. Otherwise it is the option of
  *   `typeormTransactions()`.
- * - The call has waited here for a tenth of its `holdAtMost`. With `redisLock()` or `sqlLock()`, it already holds its lock while it waits.
- * - Another call that has a connection has started this call. The last connection is meant for such work, so there is no delay.
+ * - The delay has lasted a tenth of `holdAtMost`, the call's maximum time with its lock. With `redisLock()` or `sqlLock()`, the call
+ *   already holds its lock during the delay.
+ *
+ * A call is not delayed at all if it was started by a locked method that has a connection. The last connection is meant for such work.
  */
 export class PoolReserve {
   private readonly waiters = new AdmissionQueue();
   private calls = 0;
-  /** When a call last ended, by `performance.now()`. */
+  /** When a locked call last gave up its connection while other calls were waiting here, by `performance.now()`. */
   private leftAt = -Infinity;
 
   constructor(private readonly poolSize: () => number) {}
@@ -61,7 +64,7 @@ export class PoolReserve {
   }
 }
 
-/** In a smaller pool, no connection is kept free, because that would make all locked calls run one at a time. */
+/** The smallest pool in which locked calls leave one connection free for other work. In a smaller pool, they would run one at a time. */
 const MIN_POOL_SIZE = 3;
 
 /**

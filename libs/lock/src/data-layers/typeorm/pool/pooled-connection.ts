@@ -1,7 +1,9 @@
 /**
- * The life of one connection of a locked call. Applications give a connection a tenant, a role or a `search_path`, and proxies rely on a
- * connection being idle between two transactions. So no connection is passed from call to call. Each call that begins a transaction takes
- * all these steps itself, in its caller's async context, as `dataSource.transaction()` does.
+ * Manages the database connection of one locked call, from the pool and back. Each call that begins a transaction takes all the steps below
+ * itself, in its caller's async context, as `dataSource.transaction()` does.
+ *
+ * A connection is never handed directly from one call to the next. The application may have set a tenant, a role or a `search_path` on it,
+ * and database proxies expect a connection to be idle between two transactions.
  *
  * | step | what happens                                                           | file                                    |
  * | ---- | ---------------------------------------------------------------------- | --------------------------------------- |
@@ -38,7 +40,10 @@ export interface CallCheckout {
   readonly hasOtherRunners: boolean;
 }
 
-/** What a connection needs of its database. */
+/**
+ * The database that a pooled connection belongs to: its data source, dialect and driver, and ways to send SQL over a second connection.
+ * `LockDatabase` implements this.
+ */
 export interface ConnectionDatabase {
   readonly dataSource: DataSource;
   readonly dialect: Dialect;

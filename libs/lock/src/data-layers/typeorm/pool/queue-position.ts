@@ -33,8 +33,10 @@ export class PoolQueuePosition {
   private isRecorded = false;
 
   /**
-   * @param alternates - if true, this call doesn't overtake a request in the pool's queue that another locked call has already overtaken.
-   *   Locked calls and ordinary requests then get connections alternately.
+   * Creates a place in the connection pool's queue for one locked call. The call's request for a connection is later moved forward to it.
+   *
+   * @param alternates - if true, the call doesn't overtake a request that another locked call has already overtaken. Locked calls and
+   *   ordinary requests then get connections in turn.
    */
   private constructor(
     private readonly source: Source,
@@ -47,10 +49,12 @@ export class PoolQueuePosition {
   }
 
   /**
-   * Remembers the end of the pool's queue for a call that is about to wait for its lock in another store, such as Redis. Such calls later
-   * alternate with other requests in that queue, because no `maxConnections` keeps them from filling the pool.
+   * Reserves a place in the connection pool's queue for a call that must first wait for its lock in another store, such as Redis. When the
+   * call has its lock, its connection request is moved forward to that place.
    *
-   * The position is recorded after all pending microtasks, so that an earlier un-awaited `update()` reaches the queue first.
+   * No option limits how many connections such calls use. So they take turns with ordinary requests, which could otherwise starve.
+   *
+   * The place is recorded after all pending microtasks, so that an earlier un-awaited `update()` reaches the queue first.
    */
   static beforeOtherStore(source: Source): PoolQueuePosition {
     const position = new PoolQueuePosition(source, true);
@@ -60,8 +64,8 @@ export class PoolQueuePosition {
   }
 
   /**
-   * The place in the pool's queue that was remembered for the running call before it waited for its lock in another store, such as Redis.
-   * Undefined if there is none: see {@link beforeOtherStore}.
+   * Returns the place in the connection pool's queue that {@link beforeOtherStore} has reserved for the running locked call, while the call
+   * waited for its lock in a store such as Redis. Undefined if no place was reserved.
    */
   static ofRunningCall(source: Source): PoolQueuePosition | undefined {
     const position = callsAround().at(0)?.placeInPool;

@@ -25,7 +25,11 @@ export class SpareConnection {
     private readonly driver: Driver,
   ) {}
 
-  /** @param limit - the timeout for the login and the response together, in milliseconds */
+  /**
+   * Runs statements on this connection, and opens the connection first if needed.
+   *
+   * @param limit - the timeout for the login and the response together, in milliseconds
+   */
   async run(statements: Statements, limit: number): Promise<readonly StatementResult[]> {
     const opened = (this.opened ??= this.open());
     const run = async (text: string): Promise<readonly StatementResult[]> => (await opened.ready).run(text);

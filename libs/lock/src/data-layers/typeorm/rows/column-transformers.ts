@@ -43,12 +43,13 @@ export function transformingReader(
   const isOtherRow = (value: string, stored: string): boolean => {
     if (stored === value) return false;
     const loaded = load(stored);
-    // `from()` has returned a string. It may differ from the lock key's `value` and still mean the same row, for example if it is in upper
-    // case or has a prefix. So the row is judged wrong only if the string is invalid for the column, and doesn't contain `value` either.
+    // The transformer's `from()` may return another string than the lock key's `value` for the same row, for example in upper case or with
+    // a prefix. So a string is taken for another row only if it is invalid for the column, and doesn't contain `value` either.
     if (typeof loaded === 'string') return read(loaded) === undefined && !loaded.includes(value);
     const number = Number(value);
-    // `from()` has returned no string, and the lock key's `value` may not be a plain number. The row is still accepted if `value` may be a
-    // formatted number, such as `123-456`, or differs from the stored text only in case.
+    // The transformer's `from()` has returned something other than a string, which is compared with the lock key's `value` as a number
+    // below. That can't work for a formatted number such as `123-456`, or for a text that the transformer has only changed in case. So
+    // those values are accepted here, unless `from()` has returned a boolean.
     const isSpelling = /\d/.test(value) || stored.toLowerCase() === value.toLowerCase();
     if (Number.isNaN(number) && isSpelling && typeof loaded !== 'boolean') return false;
     return ['number', 'bigint', 'boolean'].includes(typeof loaded) && Number(loaded) !== number;
@@ -63,8 +64,8 @@ export function transformingReader(
       const stored = attempt(() => store(typed));
       if (stored !== undefined && typeof load(stored) === typeof typed) return stored;
     }
-    // Unlike the trials above, this call of the transformer's `to()` is not wrapped in `attempt()`, which swallows errors. An error may be
-    // the application's own validation of the value, so the locked call must fail with it.
+    // No type of the value has survived the round trip through `to()` and `from()`, so the result for the plain string is used. If `to()`
+    // throws for it, the error is not swallowed. It may come from the application's own validation, and the locked call must fail with it.
     const stored = ofText ?? store(value);
     return stored === undefined || isOtherRow(value, stored) ? undefined : stored;
   };

@@ -7,16 +7,16 @@ import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { managerContextsOf } from './manager-contexts.js';
 
 /**
- * Captures the async context in which a locked method commits a query runner of its own, for the subscribers' commit event.
+ * Captures the current async context, and returns a function that later sends TypeORM's commit event in that context.
  *
- * That commit only releases a savepoint, so the event is sent later, when the locked call has really ended. Subscribers may keep collected
- * events in the async context, so the returned function sends the event in the captured one. It leaves that context's transactions, which
- * are over by then.
+ * This is used when a locked method commits a query runner that it has created. That commit only releases a savepoint, so subscribers get
+ * the event later, when the lock's transaction has ended. They still need the original context, because they may have collected events in
+ * it. Only that context's transactions are left out, because they are over by then.
  *
  * - The event is `afterTransactionCommit` if the rows were stored, and `afterTransactionRollback` if they were undone.
- * - There is no event if the database never responded to the commit.
- * - `event.queryRunner` is the method's runner, which is inactive by then.
- * - The event comes before that of the call's own transaction, and its hooks are treated like the call's own.
+ * - There is no event if the database never responded to the real COMMIT.
+ * - `event.queryRunner` is the method's runner, which has no active transaction by then.
+ * - Subscribers get this event before the event for the lock's transaction. The library treats their hooks alike in both events.
  */
 export function captureCommitContext(record: DataSourceRecord): Placement {
   const context = new AsyncResource('DistributedLockCommit');

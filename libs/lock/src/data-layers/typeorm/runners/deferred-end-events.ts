@@ -18,10 +18,10 @@ export interface RunnerCommit {
 
 interface DeferredEnd extends RunnerCommit {
   /**
-   * The `transactionDepth` that the application's query runner had when the locked method made this commit. The commit has only released a
-   * savepoint. So if the application later rolls back to a smaller depth, the commit is undone.
+   * The nesting depth (TypeORM's `transactionDepth`) of the application's transaction when a locked method inside it committed. That commit
+   * has only released a savepoint. So it is undone if the application later rolls back to a smaller depth.
    *
-   * Only the depth reveals that, because the library doesn't track a nested `startTransaction()` on the application's runner.
+   * The depth is the only way to notice that, because the library doesn't track a nested `startTransaction()` on the application's runner.
    */
   depth: number;
   isUndone: boolean;
@@ -36,9 +36,11 @@ export class DeferredEndEvents {
   private readonly ends: DeferredEnd[] = [];
 
   /**
-   * @param isOwnFirst - returns whether the outer transaction's commit event is sent before the delayed commit events of its inner
-   *   transactions. Return true if subscribers have collected older events on the outer runner, to keep the order. But return false if the
-   *   outer transaction's hooks may reset a session setting, such as a tenant id, which the inner hooks still need.
+   * Creates an empty list for the delayed commit events of inner transactions.
+   *
+   * @param isOwnFirst - returns whether the outer transaction's commit event is sent before the delayed events. It should be first if
+   *   subscribers have collected older events on the outer runner, to keep the order. It must be last if its hooks may reset a session
+   *   setting, such as a tenant id, that the hooks of the delayed events still need.
    */
   constructor(private readonly isOwnFirst: () => boolean) {}
 

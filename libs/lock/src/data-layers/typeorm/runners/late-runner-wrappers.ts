@@ -1,11 +1,13 @@
 /**
- * An application may wrap `createQueryRunner()` after startup, and so around the library's patch, for example to send `SET app.tenant_id`
- * on each new runner. This file decides which runners such a **late wrapper** gets inside a locked method with a transaction. There, one
- * runner takes the connection from the pool, and all further runners share that connection.
+ * Handles a **late wrapper**: a wrapper that the application puts around `createQueryRunner()` after startup, and so around the library's
+ * patch. Such a wrapper may, for example, send `SET app.tenant_id` on each new runner.
  *
- * - If the wrapper replaces a lifecycle method of its runners, such as `connect` or `release`, it gets only the runner that takes the
- *   connection. On a further runner, its `release` would reset the tenant id in the middle of the transaction.
- * - Otherwise the wrapper also gets each further runner, because it may set another tenant id for each.
+ * Inside a locked method with a transaction, the first runner takes the connection from the pool, and all further runners share it. This
+ * file decides whether the wrapper runs for those further runners:
+ *
+ * - Normally it does, because it may set another tenant id for each runner.
+ * - It doesn't if the wrapper replaces a runner's lifecycle method, such as `connect` or `release`. The replaced `release` would reset the
+ *   tenant id in the middle of the transaction.
  */
 import { wrapMethod } from '../../../utils/wrap-method.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';

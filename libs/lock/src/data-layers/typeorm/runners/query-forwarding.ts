@@ -1,22 +1,23 @@
 /**
- * Makes the queries of a locked method pass the wrappers that the application has put around a runner's `query`. Only the **host** runner,
- * which has taken the transaction's connection from the pool, has those wrappers. The runners that repositories get inside the method share
- * that connection, and lack them. So if there are any wrappers, those runners relay each query to the host, once the transaction lets the
- * query run.
+ * Makes all queries of a locked method pass through the wrappers that the application has put around a query runner's `query`.
+ *
+ * Only one runner has those wrappers: the **host**, which has taken the transaction's connection from the pool. Repositories inside the
+ * method get other runners, which share that connection but lack the wrappers. So those runners pass each query to the host when it is that
+ * query's turn on the connection.
  */
 import { currentFrame, type TreeNode } from '../../../core/call-tree/frames.js';
 import type { JoinedRunner } from '../internals/data-source-record.js';
 import type { Runner } from '../internals/private-members.js';
 
 /**
- * The queries that one runner (`sender`) is sending right now through the runner that has the connection (`host`). The key is the node that
- * stands for the running query in the async context.
+ * For each query that {@link relay} is passing from one query runner to another: the runner on which the query was made (`sender`), and the
+ * runner that sends it (`host`). The map's key is the query's entry in the async context.
  */
 const relays = new WeakMap<TreeNode, { readonly sender: JoinedRunner; readonly host: Runner }>();
 
 /**
- * Sends a query of `sender` through `host`, the runner that has the transaction's connection and the application's wrappers. Meanwhile
- * `host.data` is that of the sender, so that TypeORM's logger sees the sender's values.
+ * Sends a query that was made on the runner `sender` through another runner, `host`. Only `host` has the application's wrappers of `query`.
+ * During the query, `host.data` is replaced by the sender's `data`, so that TypeORM's logger sees the sender's values.
  */
 export async function relay<T>(sender: JoinedRunner, host: Runner, send: () => Promise<T>): Promise<T> {
   const step = currentFrame()?.node;

@@ -1,11 +1,11 @@
 /**
- * Manages `queryRunner.data` inside a locked method with a transaction. Multi-tenant applications keep the tenant's id there, and
- * subscribers collect events there to publish them at the commit. There are three rules:
+ * Manages `queryRunner.data` inside a locked method with a transaction. Multi-tenant applications keep the tenant's id there. Subscribers
+ * collect events there, to publish them at the commit. There are three rules:
  *
  * 1. As in TypeORM, each runner has its own `data`, and counts its own `transactionDepth`.
- * 2. If a runner has neither a transaction nor values of its own, as that of a repository, subscribers get the call's runner in its place.
- * So they collect its events on the call's runner, and publish them at the call's commit.
- * 3. Where an event could still be lost, the call fails. The messages at the end of this file name those cases.
+ * 2. A repository's short-lived runner never commits, so events in its `data` would be lost. Subscribers therefore get the locked call's
+ *    runner in place of any runner that has neither a transaction nor its own values in `data`.
+ * 3. If an event could still be lost, the locked call fails. The error messages at the end of this file name those cases.
  */
 import { currentFrame, nodesOf, type TreeNode } from '../../../core/call-tree/frames.js';
 import type { DataSourceRecord } from '../internals/data-source-record.js';
@@ -114,9 +114,11 @@ export function isSave(node: TreeNode): node is RunningSave {
 }
 
 /**
- * Marks, in the async context, a `save()` or `remove()` that is called inside an application's transaction but uses another connection.
- * TypeORM automatically begins a second transaction for such a save. The application hasn't asked for that one, so the marker allows the
- * library to move the save's writes into the application's transaction.
+ * A marker in the async context of a `save()` or `remove()` that is called inside the application's transaction, but on another connection.
+ * That happens with an injected repository.
+ *
+ * TypeORM begins a second transaction for such a save. The library normally never moves a write out of its transaction. The marker shows
+ * that the application hasn't asked for this one, so the save's writes may be moved into the application's transaction.
  */
 export const SAVE_BESIDE_TRANSACTION: TreeNode = { kind: 'step', isOver: false };
 
@@ -125,19 +127,19 @@ export function isInSaveBesideTransaction(): boolean {
 }
 
 /**
- * Marks, in the async context, an ordinary `save()` or `remove()`. {@link isSaveOwnCode} uses the marker to recognise a transaction that
- * TypeORM begins for the save.
+ * A marker in the async context of an ordinary `save()` or `remove()`. By this marker, {@link isSaveOwnCode} recognises that TypeORM, and
+ * not the application, is beginning a transaction.
  *
- * `isOver` is true from the start, so that the library may drop the marker from long-lived contexts, such as a timer that a subscriber
- * starts.
+ * `isOver: true` lets the library drop the marker from a context that outlives the save, such as that of a timer that a subscriber starts.
  */
 export const STANDALONE_SAVE: TreeNode = { kind: 'step', isOver: true };
 
 /**
  * Whether the running code is TypeORM's own `save()` or `remove()`, and not code of the application.
  *
- * The patched `startTransaction()` stores each new transaction in the async context. That can also change the context of outer functions by
- * accident. It can't if `save()` has begun the transaction, so the library then trusts the stored transaction.
+ * The library needs this when it records a new transaction in the async context. If an application's helper calls `startTransaction()`, the
+ * record can leak into the context of the helper's caller. That can't happen if `save()` calls it, so the library can then trust the
+ * record.
  */
 export function isSaveOwnCode(): boolean {
   const node = currentFrame()?.node;
@@ -155,9 +157,8 @@ export function exposeSaveData(save: RunningSave, on: Runner, data: object): voi
   if (showing.has(on)) return;
   showing.add(on);
   const own = { data: on.data };
-  // Returns the object whose `data` the running code must see: that of the innermost running `save()`, or else the runner's own. The `data`
-  // of an outer save is never used. That matches plain TypeORM, where a `save()` that a subscriber calls on a repository doesn't inherit
-  // the outer save's `data`.
+  // Returns the object whose `data` the running code must see: the innermost running `save()` if it was given `data`, or else the runner.
+  // An inner save never sees the `data` of an outer save. In plain TypeORM, too, a subscriber's `repository.save()` doesn't inherit it.
   const holder = (): { data: object } => {
     const shown = nodesOf(currentFrame())
       .filter(isSave)

@@ -72,15 +72,15 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    */
   guard: ConnectionGuard | undefined;
   /**
-   * Tracks whether the transaction's REPEATABLE READ snapshot is older than one of its locks. Absent if a locked call has begun the
-   * transaction, because that uses READ COMMITTED, which keeps no snapshot.
+   * Tracks whether a REPEATABLE READ transaction took its snapshot before one of its locks. It would then miss what the lock's previous
+   * holder wrote. Undefined for a transaction that the library has begun, because those use READ COMMITTED.
    */
   declare readonly snapshot?: Snapshot;
   /** The query runner that subscribers get as `event.queryRunner` for this transaction. */
   abstract readonly runner: Runner;
   /**
-   * Whether a wrapper that the application has put around `createQueryRunner()` after startup returns runners of its own, as in a test. The
-   * call's queries then use those runners.
+   * True if the application has replaced `createQueryRunner()` after startup with a function that returns its own runners. A test may do
+   * that, to give all code one runner. The locked method's queries then use those runners, too.
    */
   hasOtherRunners = false;
   /** Set after the transaction's end. Lends its connection to hooks such as `afterTransactionCommit`. */
@@ -119,7 +119,10 @@ export abstract class RunnerLink implements GatedLink<Runner> {
    * them is rolled back, the application may never have reset that change, so the connection must be checked before it is reused.
    */
   private changingLevels: Set<Level> | undefined;
-  /** The savepoints that the application has begun by SQL, or by a nested `startTransaction()` of its own runner. */
+  /**
+   * Tracks the savepoints that the application begins without the library: with its own `SAVEPOINT` statements, or with a nested
+   * `startTransaction()` on its own runner. This tells which of those savepoints were rolled back.
+   */
   readonly rawLevels = new RawLevels();
 
   constructor(
@@ -135,8 +138,8 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   protected abstract sendNow(sql: string): Promise<unknown>;
 
   /**
-   * Called when code has begun a savepoint that would be a separate transaction without the lock, as with `dataSource.transaction()` inside
-   * a locked method.
+   * Called when a locked method has begun a transaction, as with `dataSource.transaction()`, and the library has turned it into the
+   * savepoint `scope`. A subclass can then check for problems that a real transaction with this `isolation` would not have.
    */
   protected noteScope?(scope: Level, isolation: unknown): void;
 
@@ -361,9 +364,11 @@ export abstract class RunnerLink implements GatedLink<Runner> {
   }
 
   /**
-   * The changes to the database session, such as a `SET search_path`, that may never have been reset. The connection must be checked for
-   * them before it is reused. A reset may be missing after a failed transaction or a rolled-back call, because the library rejects later
-   * statements then.
+   * Returns the changes to the database session, such as a `SET search_path`, if the application may have failed to reset them. The
+   * connection must then be checked before it is reused.
+   *
+   * That happens after a failed transaction or a rolled-back locked call. The library rejects later statements then, including the
+   * application's `RESET`.
    */
   protected get leftoverChanges(): SessionChanges | undefined {
     const { sessionChanges, changingLevels, transaction } = this;

@@ -10,12 +10,14 @@ import { runThroughHandle } from '../../../transactions/tenants/setting-owners.j
 import type { Manager } from '../internals/private-members.js';
 
 /**
- * Creates the manager for the callback of a nested `transaction()`. TypeORM would pass the outer manager, whose queries find their
- * savepoint by the async context. That fails in a callback with another context, such as that of a stream or a rate limiter. The queries of
- * this manager, and of its repositories and query builders, go into its savepoint from any context.
+ * Creates the `EntityManager` that the callback of a nested `transaction()` gets. Its queries always run in the nested transaction's
+ * savepoint. So do those of its repositories and query builders.
  *
- * The manager is a proxy that only calls the outer manager in the savepoint's context. Its `queryRunner` is the same object that
- * subscribers see, unless that property is read from a callback with another context.
+ * TypeORM would pass the outer manager, for which the library finds the savepoint in the async context. But that context is lost in some
+ * callbacks, such as those of a stream or a rate limiter. So this returns a proxy that restores the context, and then calls the outer
+ * manager.
+ *
+ * The proxy's `queryRunner` is the same object that subscribers see. Only code that has lost the context gets a proxy of that runner.
  */
 export function savepointManager(manager: Manager, handleTarget: HandleTarget): Manager {
   const proxies = new WeakMap<object, object>();
@@ -60,7 +62,10 @@ export function savepointManager(manager: Manager, handleTarget: HandleTarget): 
 
 const ENDED_MANAGER_CALL: TreeNode = { kind: 'step', isOver: false };
 
-/** Whether the running code is inside a method of a {@link savepointManager} that was called after the end of a call's transaction. */
+/**
+ * Whether the running query comes from the `EntityManager` of a nested `transaction()`, and was made after the locked call's transaction
+ * had ended. A write is rejected in that case, because the lock is gone.
+ */
 export function isThroughEndedManager(): boolean {
   return nodesOf(currentFrame()).includes(ENDED_MANAGER_CALL);
 }

@@ -1,15 +1,15 @@
 /**
- * Keeps TypeORM's hooks and query runners from changing the session settings of a locked call's connection. In a multi-tenant application,
- * such a setting (`SET app.tenant_id`, `SET search_path`) decides whose rows the call sees.
+ * Keeps TypeORM's subscribers and query runners from changing the session settings of a locked call's connection. In a multi-tenant
+ * application, such a setting (`SET app.tenant_id`, `SET search_path`) decides whose rows the call sees.
  *
- * `transactions/tenants` undoes a setting at the end of the inner transaction that has made it. But hooks and query runners can also make a
- * setting outside any transaction, for a connection that they take for their own. Inside a locked call, that connection is the call's, so
- * the setting would stay. Therefore:
+ * Subscribers and query runners expect to have a connection to themselves. But inside a locked call, they all share the call's connection.
+ * A setting that is made inside an inner transaction is harmless, because `transactions/tenants` undoes it at that transaction's end. This
+ * file handles the other statements, whose effect would last for the rest of the call:
  *
- * - `beforeTransactionStart` may only repeat a statement that was sent at the start of the call's own transaction.
- * - A query runner without a transaction of its own must not replace a setting that other code has made.
- * - If a query runner has only repeated other code's setting, the runner's later reset of that setting is skipped.
- * - If `afterTransactionCommit` or `afterTransactionRollback` of an inner transaction resets a setting, that reset is skipped.
+ * - An inner transaction's `beforeTransactionStart` may only repeat a `SET` that was already sent at the start of the locked call.
+ * - A query runner without a transaction must not overwrite a setting that other code has made.
+ * - Such a runner may repeat other code's `SET`. Its later `RESET` is then skipped, because the other code still needs the setting.
+ * - A `RESET` in an inner transaction's `afterTransactionCommit` or `afterTransactionRollback` is skipped, too.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
@@ -31,7 +31,7 @@ import { levelAround, type Transaction } from '../../../transactions/state/trans
 import type { DataSourceRecord } from '../internals/data-source-record.js';
 import { textOfQuery, type Source, type SubscriberEvent } from '../internals/private-members.js';
 
-/** What {@link HookSettings} needs of a `RunnerLink`. */
+/** The transaction whose session settings are checked, with a way to send SQL on its connection. `RunnerLink` implements this. */
 interface Owner {
   readonly source: DataSourceRecord;
   readonly transaction: Transaction;
@@ -80,8 +80,9 @@ export class HookSettings {
    */
   private startStatements: Query[] | undefined;
   /**
-   * Which statements have changed which session settings, such as `app.tenant_id`. There is one entry for each inner transaction whose end
-   * undoes its settings. All other changes are stored under the outermost transaction (`root`).
+   * Records which statement has last changed each session setting, such as `app.tenant_id`. The records are grouped by the inner
+   * transaction that has made the change, because the change is undone when that transaction ends. Changes outside any inner transaction
+   * are stored under the outermost one.
    */
   private changes: WeakMap<Level, Changes> | undefined;
   /**
@@ -123,9 +124,10 @@ export class HookSettings {
   }
 
   /**
-   * Checks each query of the transaction for a change of a session setting that other code on the connection relies on. Returns undefined
-   * if the query may be sent. Otherwise the query is not sent, and this returns its result: an empty one if it is a reset that can be
-   * skipped, or else a rejection.
+   * Checks whether a query would change a session setting, such as a tenant id, that other code on the same connection still relies on.
+   *
+   * @returns undefined if the query may be sent. Otherwise the promise to return in place of the query: an empty result for a `RESET` that
+   *   can be skipped, or a rejection.
    */
   intercept(text: string, parameters: unknown, level?: Level, sender?: Sender): Promise<unknown> | undefined {
     const { family, transaction, source } = this.link;
@@ -177,11 +179,11 @@ export class HookSettings {
   }
 
   /**
-   * Returns the inner transaction to which a `SET` in the savepoint `level` belongs. The setting is undone when that inner transaction
-   * ends. If there is none, this returns the outermost transaction (`root`).
+   * Returns the transaction at whose end a `SET` must be undone, if the `SET` is sent in the savepoint `level`. That is the nearest inner
+   * transaction around that savepoint, or else the outermost transaction (`root`).
    *
-   * A special case is a `SET` from a hook such as `afterTransactionStart` that the library runs again for a nested locked method. That
-   * `SET` belongs to the nested method's savepoint.
+   * The library runs hooks such as `afterTransactionStart` again for a nested locked method (`isReplay`). A `SET` from such a hook is
+   * undone when the nested method's savepoint ends.
    */
   private scopeAround(level: Level): Level {
     const { root } = this.link.transaction;

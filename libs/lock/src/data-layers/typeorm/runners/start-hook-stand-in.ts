@@ -62,8 +62,8 @@ const END_HOOKS = ['Commit', 'Rollback'].flatMap((end) => [
  * Runs the subscribers' `beforeTransactionStart` and `afterTransactionStart` again for a nested locked method, which gets only a savepoint.
  * A multi-tenant application may set its tenant id in those hooks.
  *
- * Subscribers that also have a commit or rollback hook are skipped, because they would see a start without an end. The exception is the
- * only subscriber with a start hook, if it must be the one that sets the tenant id.
+ * A subscriber that also has a commit or rollback hook is skipped, because it would see a start without an end. It does run if it must be
+ * the one that sets the tenant id: some hook has set one, and no other subscriber has a start hook.
  *
  * @param hasSetTenant - whether a hook has set a tenant id in this transaction
  */

@@ -59,7 +59,11 @@ export class CallRunner {
    */
   private replacements: readonly Replacement[] = [];
 
-  /** @param broadcast - broadcasts a transaction event to the subscribers */
+  /**
+   * Takes control of the query runner that has a locked call's connection, by intercepting its `query` method.
+   *
+   * @param broadcast - sends a transaction event, such as `afterTransactionStart`, to TypeORM's subscribers
+   */
   constructor(
     private readonly link: RunnerLink,
     private readonly connection: PooledConnection,

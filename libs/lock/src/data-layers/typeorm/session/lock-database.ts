@@ -60,15 +60,17 @@ export class LockDatabase {
   /** What Nest provides: {@link dataSource}, or a proxy of it. */
   private readonly provided: DataSource;
   /**
-   * In a multi-tenant application whose `DataSource` is a proxy for a different database per request: the `LockDatabase` for all databases
-   * but that of {@link dataSource}. See {@link current}.
+   * A second `LockDatabase`, only for multi-tenant applications whose `DataSource` is a proxy that leads to a different database per
+   * request. {@link current} returns it for requests whose database is not that of {@link dataSource}.
    */
   private tenantDatabase: LockDatabase | undefined;
   private lastPing: { readonly at: number; readonly response: Promise<unknown> } | undefined;
 
   /**
-   * @param name - the data source's name; the default one when absent
-   * @param isForTenants - see {@link current}
+   * Finds the data source among Nest's providers, and chooses its SQL dialect.
+   *
+   * @param name - the data source's name. Without one, the default data source is used.
+   * @param isForTenants - true to keep using a multi-tenant proxy of the data source, instead of the object behind it: see {@link current}
    * @throws {LockConfigurationError} the application has no such data source, or its database is not supported.
    */
   constructor(
@@ -120,7 +122,11 @@ export class LockDatabase {
     return (this.tenantDatabase ??= new LockDatabase(this.nest, this.name, this.user, true));
   }
 
-  /** @throws {LockConfigurationError} two data sources have the same name, so repositories may use another one than the lock does. */
+  /**
+   * Checks at startup that the data source's name is unique, and that the lock table can be used.
+   *
+   * @throws {LockConfigurationError} two data sources have the same name. Repositories could then use the one that the lock doesn't use.
+   */
   async checkAtStartup(): Promise<void> {
     if (this.record.hasNamesake) {
       throw new LockConfigurationError(
@@ -137,7 +143,11 @@ export class LockDatabase {
     await Promise.all([this.purge.stop(), this.tenantDatabase?.stopPurge()]);
   }
 
-  /** @throws {LockUnavailableError} the data source is not initialised yet, or was destroyed, so it has no pool and knows no entities. */
+  /**
+   * Checks that the data source is initialised. Without that, it has no pool and knows no entities.
+   *
+   * @throws {LockUnavailableError} the data source is not initialised yet, or was destroyed.
+   */
   assertInitialised(key: string): void {
     if (this.dataSource.isInitialized) return;
     const name = this.name === undefined ? '' : ` "${this.name}"`;

@@ -43,16 +43,16 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   readonly session: LockSession;
   readonly runner: JoinedRunner;
   /**
-   * A callback that lets the next call in this process's queue for the same key request a connection. It is called when the COMMIT is sent,
-   * or after the rollback.
+   * Wakes the next call in this process that waits for the same lock key, so that it can request a connection. This callback runs when the
+   * COMMIT is sent, or after the rollback.
    *
-   * As a result, the calls for one key request their connections strictly one after another. Behind a busy PgBouncer, each of them
-   * therefore waits through PgBouncer's whole queue.
+   * So calls for one key never wait for connections in parallel. That is slow behind a busy PgBouncer, where each call must pass
+   * PgBouncer's whole queue.
    */
   onEnding: (() => void) | undefined;
   /**
-   * Set if the call locks several keys, all in this transaction. It keeps the call at the front of the in-memory queues of the keys that
-   * the call has not locked yet.
+   * Only for a call that locks several keys in this transaction. Calls of one process wait in an in-memory queue for each key. This object
+   * keeps the call's place at the front of those queues, for the keys that the call has not locked yet.
    */
   laterKeyTurns: LaterKeyTurns | undefined;
   /** Set if the call runs inside a test's own transaction: see `testing/test-doubles/test-wrapping-transaction.ts`. */
@@ -83,7 +83,9 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
   private staleSaves: StaleSaveChecks | undefined;
 
   /**
-   * @param connection - the connection on which the transaction has just begun
+   * Takes charge of a transaction that has just begun for a locked call, and starts keeping it alive.
+   *
+   * @param connection - the connection on which the transaction has begun
    * @param key - the call's lock key or keys, as error messages show them
    * @param ttl - milliseconds without a statement after which the server ends the transaction, and so releases its locks
    */
@@ -120,9 +122,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
 
   connect(): Promise<unknown> {
     const { driverConnection } = this.session.openConnection;
-    // If a test wraps everything in one transaction (`inTest`), the locked call uses the test's connection. But if the application has
-    // wrapped the runner's `query`, the call's queries go through the call's own connection. This must then return that connection too, so
-    // that savepoints are created where the queries run.
+    // Returns the connection on which the locked call's queries run, so that savepoints are created there too. That is normally the call's
+    // own connection.
+    // In a test that wraps everything in one transaction (`inTest`), it is the test's connection. The exception is an application that has
+    // wrapped the runner's `query`: its queries stay on the call's own connection.
     return (this.isQueryWrapped ? undefined : this.inTest?.connect()) ?? Promise.resolve(driverConnection);
   }
 
@@ -205,9 +208,10 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     } catch (error) {
       if (transaction.isCommitted) this.isUnclean = true;
       else await this.rollback();
-      // An error after a successful commit comes from a subscriber, and is thrown as in TypeORM. Its message gets a note that the commit
-      // has succeeded, so that the application doesn't assume a rollback. No note is added if the connection is already released (`own` is
-      // undefined), because the error then comes from calling `commit()` twice.
+      // If the COMMIT has succeeded, the error comes from a subscriber's `afterTransactionCommit`. Its message then gets a note that the
+      // data is stored, so that the application doesn't assume a rollback.
+      // A second call of `commit()` also fails after a successful COMMIT, but needs no note. In that case `own`, the connection, is already
+      // gone.
       throw transaction.isCommitted && this.own !== undefined
         ? markAsAfterCommit(error, 'afterTransactionCommit')
         : error;
@@ -324,13 +328,14 @@ export class LockLink extends RunnerLink implements LeaseTransaction {
     const connection = session.detach();
     if (connection === undefined) return;
     if (connection.endReason === undefined) this.endFailure = await connection.rollback();
-    // If the connection was closed, the server may still be running its query. `endWork` ends that session over a second connection. It
-    // must request that connection before the next call for this key is woken below, because that call could take the pool's last one. The
-    // next call doesn't wait for `endWork` to finish.
+    // If the connection was closed, the server may still be running its query. `endWork` then ends that server session over a second
+    // connection.
+    // This comes before `keepForHooks`, which wakes the next call for this key, because that call could take the pool's last connection.
+    // The next call doesn't wait for `endWork` to finish.
     const ended = connection.endReason === undefined ? undefined : session.endWork();
-    // The connection is closed if a hook of `startTransaction()` or `commitTransaction()` is still running. The library is then still set
-    // to intercept the next START TRANSACTION or COMMIT on this connection. Back in the pool, the connection could have a statement of
-    // unrelated code intercepted.
+    // While `startTransaction()` or `commitTransaction()` runs, the library intercepts the next START TRANSACTION or COMMIT on this
+    // connection. A slow hook may keep that method running even now. The connection is then closed, because back in the pool, the library
+    // could intercept a statement of unrelated code.
     if (this.callRunner.isStartingOrCommitting)
       connection.destroy('a hook was still running at the rollback');
     this.keepForHooks(connection);

@@ -61,7 +61,8 @@ export class LockSession implements ConnectionGuard {
    */
   private connection: PooledConnection | undefined;
   /**
-   * The callbacks to call when a lock is lost, one for each lock in this transaction. Each maps to the savepoints that its lock depends on.
+   * The callbacks that report a lost lock, one for each lock in this transaction. Each callback maps to the savepoints in which its lock
+   * was taken and is used, because a savepoint's rollback frees only some of the locks.
    */
   private readonly lossListeners = new Map<LossListener, LockPlace | undefined>();
   /** When the server's response to the BEGIN had arrived, by `performance.now()`. */
@@ -79,10 +80,17 @@ export class LockSession implements ConnectionGuard {
    */
   private readonly renewalInterval: number;
   private renewal: NodeJS.Timeout | undefined;
-  /** Whether the server's idle timeout, the `ttl`, may have been set inside a savepoint. That savepoint's rollback would undo it. */
+  /**
+   * Whether the server's idle timeout (the lock's `ttl`) may have been set inside a savepoint. Rolling that savepoint back would undo the
+   * setting, so each renewal of the lock then sets the timeout again.
+   */
   private isLimitNested: boolean;
 
-  /** @param ttl - milliseconds without a statement after which the server ends the transaction, and so releases its locks */
+  /**
+   * Creates the object that keeps one transaction with locks alive, and notices when the server has ended it.
+   *
+   * @param ttl - milliseconds without a statement after which the server ends the transaction, and so releases its locks
+   */
   constructor(
     private readonly link: RunnerLink,
     readonly database: LockDatabase,
@@ -136,7 +144,11 @@ export class LockSession implements ConnectionGuard {
     else this.lose(connection.endReason);
   }
 
-  /** @throws the transaction has ended. The error says why. */
+  /**
+   * The connection of the still open transaction.
+   *
+   * @throws the transaction has ended. The error says why.
+   */
   get openConnection(): PooledConnection {
     if (this.connection === undefined) throw this.transaction.refusal();
     return this.connection;
@@ -157,8 +169,9 @@ export class LockSession implements ConnectionGuard {
 
   /** Registers a callback for one lock in this transaction, and calls it once if that lock is lost. Returns a function that removes it. */
   onLost(listener: LossListener, place?: LockPlace): () => void {
-    // A new lock was just taken, so the savepoints that the application has begun earlier with its own SQL are forgotten. They no longer
-    // make a failed query harmless, because on PostgreSQL a failure inside one of them frees the new lock.
+    // `rawSavepoints` lists the savepoints that the application has begun with its own SQL. The library lets a query fail inside them
+    // without reporting a lost lock. But a new lock was just taken inside them, and PostgreSQL would free it at such a failure. So the list
+    // is cleared.
     this.link.rawSavepoints = undefined;
     if (this.lossReason !== undefined) listener(this.lossReason);
     else this.lossListeners.set(listener, place);
@@ -211,10 +224,11 @@ export class LockSession implements ConnectionGuard {
     try {
       return await wait.until(results, Infinity);
     } catch (error) {
-      // If the locked call was aborted, its lock request may still be waiting in the database. It is cancelled over a second connection,
-      // because closing this one would end the whole outer transaction. That is done only if the request was sent. Otherwise the
-      // cancellation could hit the statement of a parallel call.
-      // If a proxy routes the cancellation to another server, MySQL keeps waiting for the `waitTime`, and up to 2 seconds more.
+      // The locked call was aborted, but its lock request may still be waiting in the database. Closing this connection would end the whole
+      // outer transaction, so the request is cancelled over a second connection.
+      // A request that was never sent is not cancelled, because the cancellation could hit the statement of a parallel call.
+      // The cancellation has no effect if a proxy routes it to another server. MySQL then waits for the `waitTime`, and up to 2 seconds
+      // more.
       if (wait.reason !== undefined && isSent) await connection.cancel(results);
       throw error;
     }
@@ -361,9 +375,9 @@ export class LockSession implements ConnectionGuard {
   get adviceOnTtl(): string | undefined {
     if (this.leftOfTtl > 0) return undefined;
     const { refusal } = this.database.spare;
-    // During a long query, the library keeps the lock alive by checking over a second connection that the query still runs. If that
-    // connection recently failed to open (`refusal`), this is the likely cause of the loss. An older failure is ignored: the check is
-    // retried regularly, so the lack of a newer try means that this process was paused.
+    // During a long query, the library keeps the lock alive by checking, over a second connection, that the query still runs. `refusal` is
+    // the latest failure to open that connection. A recent failure is the likely reason why the lock was lost.
+    // An old failure is not blamed. The check is repeated regularly, so if there was no newer try, this process was paused.
     if (this.transaction.isBusy && refusal && performance.now() - refusal.at < 2 * this.renewalInterval) {
       const remedy = isServerFull(refusal.error)
         ? '. Allow each process one connection more than its pool size'
@@ -407,7 +421,8 @@ export class LockSession implements ConnectionGuard {
     const mayBeInSavepoint = isInOwnSavepoint || depth > 1 || isInRaw;
     const damage = ending.noteFailure(error, family, { mayBeInSavepoint, rollsBackOnTimeout });
     if (damage === 'level' && isInRaw) rawSavepoints.awaitsRollback = true;
-    // PostgreSQL frees the locks that were taken in a savepoint when a statement fails in it, not when it is rolled back.
+    // A statement has failed inside a savepoint (`top`). PostgreSQL frees the locks that were taken in that savepoint at once, even before
+    // the ROLLBACK TO. So those locks are reported as lost now.
     if (damage === 'level' && !isInOwnSavepoint && top !== root)
       this.loseLocks((level) => level === top, ending.lossOfLevel);
   }

@@ -13,17 +13,20 @@ const READ_ONLY = ['25006', 1290, 1792, 1836, 3989];
 const loginTimes = new WeakMap<object, number>();
 
 /**
- * Retries a call whose connection was stale before its method began: the connection was dead, or led to a former primary.
+ * Retries a locked call that has got a stale connection from the pool, before its method began. A stale connection is dead, or leads to a
+ * server that is no longer the primary.
  *
- * The pool belongs to the application, and its other idle connections are probably stale too. So the call drops one connection after the
- * other, until it has tried one that was opened after its first failure. The call does so even with `waitTime: 0`, and a lock that an
- * earlier try has taken doesn't block the next try.
+ * The pool's other idle connections are probably stale too. So the call closes one connection after the other, until it has tried one that
+ * was opened after the first failure. It does so even with `waitTime: 0`. If a failed try has left the lock taken, that doesn't block the
+ * next try.
  *
- * - With `typeormLock()`, all tries share the longer of `connectTimeout` and `waitTime`. If a connection is open but silent, the call fails
- *   after `connectTimeout` without another try, and the connection leaves the pool.
- * - A call inside an open transaction gets no further try, because that transaction is lost.
- * - With `quorumLock()` or `memoryLock()`, a call writes no fencing token, so it doesn't notice a read-only former primary. Its method
- *   fails at the first write, and the connection stays in the pool.
+ * The limits:
+ * - With `typeormLock()`, all tries together may take `connectTimeout` or `waitTime`, whichever is longer.
+ * - With `typeormLock()`, a connection that is open but never responds is closed after `connectTimeout`. The call then fails without a
+ *   retry.
+ * - A call inside an already open transaction is not retried, because that transaction is lost with its connection.
+ * - With `quorumLock()` or `memoryLock()`, the library writes nothing before the method, so it can't notice a read-only former primary. The
+ *   method fails at its first write, and the connection stays in the pool.
  */
 export class Reconnection {
   /**

@@ -67,15 +67,15 @@ export class LoadedValues {
 export function readsWholeRows({ expressionMap: query }: SelectBuilder): boolean {
   const { mainAlias, selects, joinAttributes, relationIdAttributes, relationCountAttributes = [] } = query;
   if (mainAlias?.hasMetadata !== true || mainAlias.subQuery !== undefined) return false;
-  // A common table expression may have the name of the entity's table, and supply other values.
+  // A query with a `WITH` clause is not trusted. The clause may have the same name as the entity's table, and supply other values.
   if (query.commonTableExpressions.length > 0) return false;
   const fillsColumn = ({ mapToProperty }: Mapping): boolean =>
     mapToProperty !== undefined &&
     mainAlias.metadata.columns.some(
       (column) => isComparable(column) && mapToProperty === `${mainAlias.name}.${column.propertyPath}`,
     );
-  // A join can overwrite a column by its alias. `name` of the join `sale_customer` and `customer_name` of `sale` both become
-  // `sale_customer_name`.
+  // Detects a join that overwrites one of the entity's columns in the result. TypeORM names result columns `<alias>_<column>`. So the
+  // column `name` of a join `sale_customer` collides with the column `customer_name` of `sale`: both become `sale_customer_name`.
   const sharesAlias = ({ selection }: (typeof selects)[number]): boolean =>
     selection !== mainAlias.name &&
     mainAlias.metadata.columns.some(({ databaseName }) =>

@@ -23,7 +23,7 @@ import type { Column, EntityMetadata, Runner, SelectBuilder } from '../internals
 import { LoadedValues, readsWholeRows } from './loaded-values.js';
 import { mayHaveWritten, ReadPeriods, type ReadPeriod } from './read-periods.js';
 
-/** What the check needs of a `LockLink`, which sends the SQL of a locked call's transaction. */
+/** A locked call's transaction, with its data source and a way to send SQL in it. `LockLink` implements this. */
 interface CheckedLink {
   readonly transaction: Transaction;
   readonly source: DataSourceRecord;
@@ -43,7 +43,8 @@ export type UpdateEvent = [
 ];
 
 /**
- * The `save()` check for each transaction that a locked method has begun. Such a transaction is only a savepoint, which is the key here.
+ * For each transaction that a locked method has begun, the check that keeps its `save()` calls from undoing another session's change. Such
+ * a transaction is really a savepoint (`Level`) in the lock's transaction.
  */
 const checks = new WeakMap<Level, StaleSaveCheck>();
 

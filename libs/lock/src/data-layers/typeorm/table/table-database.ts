@@ -2,7 +2,7 @@ import type { DataSource } from 'typeorm';
 import type { StatementResult, Statements } from '../../../sql/statement-script.js';
 import type { Dialect } from '../../../sql/dialect.js';
 
-/** What `TableCheck` needs of a `LockDatabase`. */
+/** The database in which the lock table is checked or installed, with ways to run SQL there. `LockDatabase` implements this. */
 export interface TableDatabase {
   readonly dataSource: DataSource;
   readonly dialect: Dialect;
