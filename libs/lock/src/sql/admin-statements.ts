@@ -22,8 +22,8 @@ export interface AdminStatements {
    */
   lookForHolder?(lock: LockIdentity): string;
   /**
-   * Kills the connection of the lock's holder, and ends the lock's `holdAtLeast`. Returns a row for each of the two that existed. The
-   * holder's row has the id of the killed `session`.
+   * Releases a lock by force: kills the holder's connection, and ends the lock's `holdAtLeast`. The response has one row if a holder was
+   * killed, with its session id in the column `session`. It has another row if a `holdAtLeast` was ended.
    */
   forceRelease(lock: LockIdentity): Statements;
   /** Cancels the statement of the connection with this tag, but only if that statement is waiting for one of the library's locks. */
@@ -34,10 +34,10 @@ export interface AdminStatements {
    */
   cancelRowWait?(tag: string): Statements;
   /**
-   * Cancels a statement that still waits for any lock of the database after its client has closed the connection. The session then ends by
-   * itself. MariaDB lacks this method, because its server cancels such statements.
+   * Cancels a statement whose client has closed the connection, but that still waits for a lock in the database. `tag` is that connection's
+   * random id. The session then ends by itself. MariaDB lacks this method, because its server cancels such statements.
    *
-   * A COMMIT that waits for a replica is not cancelled. Other sessions would then see data that a failover can still lose.
+   * A COMMIT that waits for a replica is never cancelled, because other sessions would then see data that a failover can still lose.
    */
   cancelAbandoned?(tag: string): Statements;
   /**
@@ -45,7 +45,10 @@ export interface AdminStatements {
    * session exists.
    */
   endOrphan(tag: string): Statements;
-  /** Returns a row if this session is running a query, in a transaction that began at least `age` milliseconds ago. */
+  /**
+   * A query that tells whether a lock's holder is still running a query in its database `session`. It returns a row if so. The session's
+   * transaction must be at least `age` milliseconds old, so that a later transaction isn't mistaken for the holder's.
+   */
   lookAtWork(session: number, age: number): Statements;
   /** Kills a holder's session, if the session is still in the transaction that got the lock and is running a query ({@link lookAtWork}). */
   endWork(grant: { readonly session: number }, tag: string, age: number): Statements;

@@ -7,14 +7,14 @@ import { unescape } from 'node:querystring';
  * | column       | meaning                                                                          |
  * | ------------ | -------------------------------------------------------------------------------- |
  * | `id`         | the SHA-256 of the key                                                           |
- * | `record`     | its text, with {@link encodeRecord}                                              |
+ * | `record`     | the record's text, encoded by {@link encodeRecord}                               |
  * | `expires_at` | when the row may be deleted, in milliseconds since 1970 by the database's clock  |
  *
  * Each statement is a transaction of its own, and is safe to send twice.
  */
 export const JOB_TABLE = 'distributed_lock_job';
 
-/** The statements for one job table. A subclass has what differs between databases. */
+/** Builds the SQL for the table in which `sqlLock()` records the runs of scheduled jobs. Each database has a subclass. */
 export abstract class JobTable {
   /** SQL for the database's clock. */
   protected abstract readonly now: string;
@@ -22,7 +22,11 @@ export abstract class JobTable {
   /** The table's quoted name, with its schema if one was given. */
   readonly path: string;
 
-  /** @param schema - the table's schema. The default is the connection's current schema. */
+  /**
+   * Sets up the statements for the job table in one schema.
+   *
+   * @param schema - the table's schema. The default is the connection's current schema.
+   */
   constructor(
     protected readonly schema: string | undefined,
     quote: (name: string) => string,

@@ -1,13 +1,16 @@
 /**
- * Stores the notices of `typeormLock()` as rows of the lock table. A notice is a process's report of a stuck or lost lock. Via its row,
- * another process can also ask the writer to release that lock. Besides the columns that `notice-rows.ts` describes, the current format (1)
- * uses these:
+ * Stores the notices of `typeormLock()` as rows of the lock table. A notice is a process's report of a stuck or lost lock.
+ *
+ * Another process can ask the reporting process to release that lock. It writes the holder's fencing token into the row's column `caller`.
+ * The reporting process replies in the same column: with the negated token if it has released the lock, and otherwise with 0.
+ *
+ * Besides the columns that `notice-rows.ts` describes, the current format (1) uses these:
  *
  * | column      | value                                                                                           |
  * | ----------- | ----------------------------------------------------------------------------------------------- |
  * | `token`     | the fencing token of the holder, or 0                                                           |
  * | `fenced_by` | `notice`                                                                                        |
- * | `caller`    | a token whose release another process requests. The writer replies with its negative, or with 0 |
+ * | `caller`    | a request to release the lock, or the reply to it                                               |
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { LockUnavailableError } from '../contracts/lock-error.js';

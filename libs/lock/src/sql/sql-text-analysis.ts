@@ -101,8 +101,11 @@ function afterEscaped(sql: string, quote: string, start: number): number | undef
 }
 
 /**
- * Splits SQL into its statements, and replaces each string, quoted name and comment with two spaces. Patterns then can't match inside those
- * parts, and a long list of values becomes short. With just one space, a pattern such as `ROLLBACK TO` could match across a removed part.
+ * Splits SQL into its statements, and blanks out all strings, quoted names and comments. Patterns then can't match inside those parts, and
+ * a long list of values becomes short.
+ *
+ * Each part becomes two spaces. With one space, the words around it could join into a phrase such as `ROLLBACK TO` that the SQL doesn't
+ * have.
  */
 export function statementsOf(sql: string, family: SqlFamily): readonly string[] {
   return SPLITTERS[family](sql);

@@ -1,6 +1,7 @@
 /**
- * Some jobs take one SQL text on one database, but several dependent statements on another. A **script** is a function that sends such
- * statements, so that a dialect can describe both without owning a connection.
+ * Types and helpers for SQL that takes more than one round trip. One database may do a task in a single SQL string, while another needs
+ * several statements that depend on each other. A **script** is a function that sends such statements on a connection that it is given. So
+ * the code that builds SQL needs no connection of its own.
  */
 
 /** SQL to send: either one string, or a function that sends several statements, if the database can't do the job in one round trip. */
@@ -11,7 +12,7 @@ export type Statements = string | Script;
  */
 export type Script = (session: ScriptSession) => Promise<readonly StatementResult[]>;
 
-/** What a script can do with its connection. */
+/** The database connection that a script gets. A script is a function that sends several SQL statements, one after another. */
 export interface ScriptSession {
   /**
    * The connection's random id, by which other connections find its session in the server (see `admin-statements.ts`). Absent if no other
@@ -46,7 +47,7 @@ export function inOrder(all: readonly Statements[]): Script {
 }
 
 export interface StatementResult {
-  /** What the server says it did: `COMMIT`, `ROLLBACK`, `INSERT`. */
+  /** The kind of statement that the server reports having run, such as `COMMIT`, `ROLLBACK` or `INSERT`. */
   readonly command: string;
   readonly rows: readonly Readonly<Record<string, unknown>>[];
 }

@@ -1,11 +1,14 @@
 /**
- * Deletes the rows that `typeormLock()` has left in the lock table. That is needed after a switch to another strategy, because `checkFence`
- * throws for a key whose row belongs to `typeormLock()`. The deletion is safe while applications run:
+ * Deletes the rows that `typeormLock()` has left in the lock table. That is needed after a switch to another strategy, whose fencing tokens
+ * can't be compared with those of `typeormLock()`. Its calls would fail for every key that still has such a row.
  *
- * - **Fencing tokens keep rising.** `typeormLock()` takes its tokens from the sequence, and never reads the token in the row.
- * - **No stale holder can commit.** A row never changes its `fenced_by`, so no other strategy has relied on the token of a deleted row.
- * - **No lock is released.** A row is kept while it has a holder or a `holdAtLeast`, or marks a scheduled job's run as claimed.
- * - **No statement waits for a row.** Each statement handles one page of the primary key, and commits by itself.
+ * The deletion is safe while applications run:
+ *
+ * - **Fencing tokens keep rising.** `typeormLock()` takes its tokens from a sequence, and never reads the token in the row.
+ * - **A holder that has lost its lock still can't commit.** Other strategies check their tokens only against their own rows, which are
+ *   kept.
+ * - **No lock is released.** A row is kept while it has a holder or a `holdAtLeast`, or marks a scheduled job's run as taken.
+ * - **No statement waits for a row.** Each statement handles one page of rows, and commits by itself.
  */
 import { resourceOf } from '../contracts/keys/lock-key.js';
 import { storedForms } from '../contracts/keys/stored-key.js';
@@ -38,8 +41,8 @@ export interface RowsLeft {
   /** The number of rows that were kept because their `holdAtLeast` has not ended. */
   heldAtLeast: number;
   /**
-   * The number of rows that were kept because they record that a server has taken one run of a scheduled job (keys with `@tick:`). They
-   * don't get in the way of another strategy, because no transaction writes a fencing token for such a key.
+   * The number of rows that were kept because they mark one run of a scheduled job as taken. Their keys begin with `@tick:`. Keeping them
+   * does no harm after a switch to another strategy, because no fencing token is ever written for such a key.
    */
   ticks: number;
 }
@@ -120,8 +123,8 @@ export class TypeormRows {
       this.deleted += count;
       if (count === rows.length) continue;
       for (const row of await this.read(`${chosen} AND ${IS_TYPEORMS}`)) {
-        // Records why the row was not deleted. The second argument says whether the row's `holdAtLeast` was still running before the
-        // DELETE. If it has ended since, the row would otherwise be wrongly reported as locked by a running call.
+        // Counts why this row was not deleted: it has a holder, or a `holdAtLeast`. The second argument says whether the `holdAtLeast` was
+        // still running before the DELETE. Without it, a row whose `holdAtLeast` has just ended would be reported as having a holder.
         this.leave(
           row,
           rows.some(({ id, rest }) => id === row.id && rest > 0),

@@ -1,15 +1,16 @@
 /**
  * Creates a key's row in the lock table, when the key is locked for the first time.
  *
- * If several sessions wait in an INSERT for the same uncommitted row, they deadlock when that row is rolled back, and the server rolls back
- * their transactions. The library can't retry a transaction that was already open before the lock, so it avoids that wait in two ways:
+ * A plain INSERT could deadlock. If several sessions wait in an INSERT for the same uncommitted row, and that row is rolled back, the
+ * server aborts their transactions. The library can't retry a transaction that was open before the lock was requested. So it prevents this
+ * deadlock in two ways:
  *
- * - For a transaction that the application has begun, a second connection creates and commits the row.
- * - If a holder has already inserted the row, only one session at a time waits in the INSERT. The others wait for a named lock
- *   (`GET_LOCK`).
+ * - If the application has begun the transaction, a second connection inserts the row and commits it at once.
+ * - If the row is inserted but not committed yet, only one session at a time may wait in the INSERT. The other sessions wait for a named
+ *   lock (`GET_LOCK`).
  *
- * MariaDB detects deadlocks among row locks and among named locks, but not across both kinds. So if a deadlock includes a transaction that
- * waits for that named lock, behind a third transaction, the deadlock lasts until a `waitTime` ends.
+ * One limit remains. MariaDB doesn't detect a deadlock that involves both row locks and that named lock. Such a deadlock needs at least
+ * three transactions, and lasts until the `waitTime` of one call is over.
  */
 import type { LockIdentity, LockTable } from '../lock-table.js';
 import { hasRows, type Script, type ScriptSession } from '../statement-script.js';

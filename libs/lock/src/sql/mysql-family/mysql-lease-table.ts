@@ -8,13 +8,13 @@ import { overwritingNotices } from '../notice-rows.js';
 export const FIND_MYSQL_SCHEMA = 'SELECT DATABASE() AS home';
 
 /**
- * An SQL expression that makes a statement fail with {@link OUT_OF_RANGE} if the server is `read_only`. Otherwise its value has all bits
- * set, so it changes nothing in an AND or `&`.
+ * An SQL expression that makes a statement fail on a `read_only` server, with the error {@link OUT_OF_RANGE}. `~0` is the largest integer,
+ * so adding 1 overflows. On a writable server the value stays `~0`, which changes nothing in an AND or `&`.
  *
- * The check is needed because `read_only` doesn't stop an administrator's account. That account could take locks on a replica or a former
- * primary, where they would exclude no other process. The setting can't change while a statement writes, so the check is reliable.
+ * The check is needed because `read_only` doesn't stop an administrator's account. Such an account could take locks on a replica, where
+ * they would exclude no other process. `read_only` can't change while a statement writes, so the check is reliable.
  *
- * `drivers/mysql2.ts` finds this expression by a text search in each statement. A key can never match, because quotes in keys are encoded.
+ * `drivers/mysql2.ts` searches statements for this exact text. A lock's key can never contain the text, because quotes in keys are encoded.
  */
 export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 
@@ -34,8 +34,8 @@ export class MysqlLeaseTable extends LeaseTable {
   }
 
   /**
-   * The text columns have the collation `ascii_bin`, and are not binary, because the search for keys needs `lower()`, which has no effect
-   * on binary columns.
+   * Creates the lease table if it is missing. Its text columns use the collation `ascii_bin` instead of a binary type. Searching for keys
+   * needs `lower()`, which has no effect on a binary column.
    */
   create(): string {
     return `CREATE TABLE IF NOT EXISTS ${this.path} ${this.definition('COLLATE ascii_bin')} ENGINE = InnoDB`;

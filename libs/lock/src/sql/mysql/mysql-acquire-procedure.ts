@@ -37,8 +37,8 @@ const ACQUIRE_PARAMETERS = `lock_id varchar(64) CHARACTER SET ascii,
       own_characters varchar(64) CHARACTER SET ascii, own_collation varchar(64) CHARACTER SET ascii`;
 
 /**
- * The start of the stored procedure that waits for a lock. It declares the variables, and begins a transaction unless the parameter `way`
- * says that one is open. If `way` is `commit and try`, it first commits the previous transaction.
+ * The start of the stored procedure that waits for a lock. It declares the variables, and begins a transaction. The parameter `way` changes
+ * that: `again` reuses the open transaction, and `commit and try` first commits the previous one.
  */
 const BEGIN_ACQUIRING = `DECLARE begun DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
       DECLARE held, taken BIGINT;
@@ -74,10 +74,11 @@ function waitForOwnRow(table: LockTable): string {
 }
 
 /**
- * A mode of {@link acquireV5Procedure} for a transaction that already holds other locks. The procedure then only waits for the key's
- * existing row. It doesn't begin, commit or insert, so the other locks stay held.
+ * A mode in which the stored procedure {@link acquireV5Procedure} only waits for a key's existing row, and doesn't begin, commit or insert.
+ * It is for a transaction that already holds other locks, which a commit would release.
  *
- * The mode is sent as NULL in the parameter `way`. Each skipped step is inside an IF that compares `way`, and NULL makes those false.
+ * The mode is sent as NULL in the procedure's parameter `way`. That skips those steps, because each is inside an IF that compares `way`,
+ * and a comparison with NULL is never true.
  */
 export const ONLY_WAIT = 'only wait';
 
@@ -92,9 +93,9 @@ export const OWN_SETTINGS_V5 = '@@sql_mode, @@character_set_connection, @@collat
  * which locks and reads an entity's row, with the privileges of the calling user. It also takes the named lock `tag_lock`, by which other
  * connections find this session.
  *
- * The procedure skips a non-ASCII `row_query` if the server would garble it, and the library then sends that query separately. The server
- * encodes the query in the calling session's character set (`own_characters`). But it decodes the query with `character_set_client`, which
- * inside a procedure is that of the session that created the procedure.
+ * The procedure skips `row_query` if the server would garble its non-ASCII characters. The library then sends that query separately.
+ * Garbling happens if the calling session (`own_characters`) has another character set than the session that created the procedure
+ * (`character_set_client`).
  */
 export function acquireV5Procedure(table: LockTable): string {
   const isReadable = `LENGTH(row_query) = CHAR_LENGTH(row_query) OR own_characters = @@character_set_client`;

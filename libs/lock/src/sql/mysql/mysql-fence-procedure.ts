@@ -27,14 +27,14 @@ export const RESTORE_SESSION = `SET SESSION innodb_lock_wait_timeout = CAST(COAL
 export const CLEAN_UP: readonly string[] = [RESTORE_SESSION, `DEALLOCATE PREPARE ${QUERY}`];
 
 /**
- * The stored procedure that writes a fencing token to its key's row in the lock table. It returns the same columns as `SqlDatabase.fence`,
- * and needs READ COMMITTED.
+ * The stored procedure that writes a fencing token to its key's row in the lock table. It returns the key's highest token, in the columns
+ * that `SqlDatabase.fence` describes. It needs READ COMMITTED.
  *
- * If the parameter `silence` has an idle timeout, the procedure first begins the transaction, and also returns the same row as
- * `distributed_lock_begin`.
+ * The procedure can also begin the transaction first. For that, pass the session's idle timeout in the parameter `silence`. The response
+ * then also has the row that `distributed_lock_begin` would return.
  *
- * It skips the write if another transaction has locked the row. It waits only if the row is new, and another transaction blocks the INSERT
- * by a gap lock or by inserting the same row.
+ * If another transaction has locked the key's row, the procedure skips the write instead of waiting. It waits only when it inserts a new
+ * row, and another transaction blocks that INSERT by a gap lock or by inserting the same row.
  */
 export function fenceProcedure(table: LockTable): string {
   const { path } = table;

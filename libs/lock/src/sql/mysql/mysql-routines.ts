@@ -7,15 +7,15 @@ import { LOCK_NOWAIT, NO_SUCH_SAVEPOINT, WAITING_COMMENT } from './mysql.js';
 import { MICROSECONDS, NOW, upsertLock } from '../mysql-family/mysql-family.js';
 
 /**
- * Where a lock is taken:
+ * The transaction in which a stored procedure takes a lock:
  *
- * - `begin`: in a new transaction.
- * - `again`: in the transaction that an earlier attempt with `begin` has begun, and that is still empty.
- * - `join`: in the transaction of another locked call.
- * - `adopted`: in a transaction that the application has begun, and that has already locked the key's row.
+ * - `begin`: a new transaction.
+ * - `again`: the still empty transaction of an earlier attempt with `begin`.
+ * - `join`: the transaction of another locked call.
+ * - `adopted`: a transaction that the application has begun, and that has already locked the key's row.
  *
- * The procedures also have the mode `commit and try`, which commits first and doesn't wait. Only the check of the installed schema uses
- * that mode, because it inserts no row.
+ * The procedures also accept `commit and try`, which commits first, doesn't wait, and inserts no row. No lock request uses it. The library
+ * uses it only for a harmless test call that checks the installed procedures.
  */
 export type AcquireMode = 'begin' | 'again' | 'join' | 'adopted';
 
@@ -72,8 +72,10 @@ export const NO_CHAIN_NO_RELEASE = 'AND NO CHAIN NO RELEASE';
 
 /**
  * The statements that a stored procedure runs before its COMMIT or ROLLBACK. They set the variable `was_open` to false if the transaction
- * has already ended. They also release the session's `GET_LOCK` locks. That can't wait until after the commit, because the commit passes
- * the lock on, and the next holder takes the same `GET_LOCK` locks at once.
+ * has already ended.
+ *
+ * They also release the session's named locks (`GET_LOCK`). That must happen before the commit, because the commit lets the next holder in,
+ * and the next holder needs the same named locks at once.
  */
 export const BEFORE_END = `BEGIN
         DECLARE CONTINUE HANDLER FOR ${NO_SUCH_SAVEPOINT} SET was_open = FALSE;
@@ -82,11 +84,15 @@ export const BEFORE_END = `BEGIN
       DO RELEASE_ALL_LOCKS()`;
 
 /**
- * A block of a stored procedure that sets the variable `taken` to the next fencing token. MySQL has no sequences, so the block inserts a
- * row into a table with AUTO_INCREMENT, and rolls the row back. The counter still rises, and the table stays empty. A crash resets the
- * counter, and a replica never learns its value. So each new session first raises it to the current time in microseconds.
+ * A block of a stored procedure that sets the variable `taken` to the next fencing token.
  *
- * The block needs READ COMMITTED. Under REPEATABLE READ, the undone row would leave a gap lock, and all other calls would wait.
+ * MySQL has no sequences. So the block inserts a row into a table with AUTO_INCREMENT, and rolls the row back. The counter still rises, and
+ * the table stays empty.
+ *
+ * Tokens must keep rising after a crash or failover, which both lose the counter. So each new session first raises the counter to the
+ * current time in microseconds.
+ *
+ * The block needs READ COMMITTED. Under REPEATABLE READ, the rolled-back row would leave a gap lock that blocks all other calls.
  */
 export function drawToken({ sequence }: LockTable): string {
   return `BEGIN
@@ -167,13 +173,13 @@ export function tryOwnRow(table: LockTable, read: string): string {
 }
 
 /**
- * The stored procedure that takes a lock if it is free. Its COMMENT stores the version of the lock table's schema. It returns one of these:
- * - the fencing token, or just 1 in a transaction that the application has begun (mode `adopted`)
- * - 0 if another session holds the lock
- * - a negative number: the milliseconds for which another call's `holdAtLeast` still lasts
+ * The stored procedure that takes a lock if it is free. Its COMMENT stores the version of the lock table's schema. It returns a number:
+ * - Above 0: the call has the lock, and the number is its fencing token. In a transaction that the application has begun, it is just 1.
+ * - 0: another session holds the lock.
+ * - Below 0: another call's `holdAtLeast` blocks the lock. For example, -500 means for another 500 ms.
  *
- * In another call's transaction (mode `join`), it first checks for a `holdAtLeast` without locking. That transaction would otherwise keep
- * the row locked until its end, although the call didn't get the lock.
+ * Inside the transaction of another locked call (mode `join`), the procedure checks for a `holdAtLeast` before it locks the key's row.
+ * Otherwise a refused call would leave the row locked until that transaction ends.
  */
 export function grantProcedure(table: LockTable): string {
   const read = `SELECT held_until, caller INTO held, owner FROM ${table.path} WHERE id = lock_id`;

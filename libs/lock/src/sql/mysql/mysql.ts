@@ -90,10 +90,11 @@ export function waitingSelect(query: string, waitTime: number): string {
 }
 
 /**
- * Runs statements that wait for a lock, with the session's `innodb_lock_wait_timeout` set slightly above `waitTime`. An earlier timeout
- * would cost the waiter its place in the queue, and with `innodb_rollback_on_timeout` its whole transaction.
+ * Runs `wait`, which sends statements that wait for a lock. Meanwhile the session's `innodb_lock_wait_timeout` is set slightly above
+ * `waitTime`. If that timeout fired earlier, the waiter would lose its place in the queue. With `innodb_rollback_on_timeout`, it would also
+ * lose its transaction.
  *
- * During the wait, the session also holds the named lock by which other connections find it, even outside a transaction.
+ * The session also holds a named lock (`GET_LOCK`) during the wait, so that other connections can find it even outside a transaction.
  */
 export async function whileWaiting<T>(
   session: ScriptSession,

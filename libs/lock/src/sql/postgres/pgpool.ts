@@ -73,11 +73,12 @@ export class Pgpool {
 }
 
 /**
- * Kills the sessions that a clause `FROM … WHERE …` finds, each by a `pg_terminate_backend` with a literal process id. If a session is
- * killed in any other way, Pgpool-II assumes that the primary is shutting down, and begins a failover.
+ * Kills the sessions that the SQL clause `FROM … WHERE …` finds, in a way that is safe behind the proxy Pgpool-II. Each session gets its
+ * own `pg_terminate_backend` with a literal process id. After any other kind of kill, Pgpool assumes that the primary is shutting down, and
+ * begins a failover.
  *
- * @param before - statements that run first, in the same transaction as the search. If they free a lock, the search can't find and kill a
- *   session that has got the lock as a result.
+ * @param before - statements that run in the same transaction, just before the sessions are looked up. A lock that they free stays taken
+ *   until after the lookup, so its next holder can't be killed by mistake.
  */
 export function endSessionsByNumber(clause: string, before = ''): Script {
   return async (session) => {

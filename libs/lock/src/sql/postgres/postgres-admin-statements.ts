@@ -60,11 +60,10 @@ export class PostgresAdminStatements implements AdminStatements {
     return `${this.cancelWait(tag)} AND wait_event IN ('tuple', 'transactionid')`;
   }
 
-  // Finds the session by the comment with its connection's random id (`tag`). The whole query is searched, because a tracing library can
-  // put its own comment first.
+  // Cancels a statement that still waits for a lock although its connection was closed. The statement is recognized by an SQL comment with
+  // the connection's random id (`tag`). That comment may be anywhere in the query, because a tracing library can put its own first.
   //
-  // If the connections switch to another role with `SET role`, that role can't see or cancel the login user's queries, so this statement
-  // has no effect.
+  // This has no effect if the application's connections run `SET role`, because that role can't see or cancel the login user's queries.
   cancelAbandoned(tag: string): string {
     return `SELECT pg_cancel_backend(pid) FROM pg_stat_activity
       WHERE strpos(query, '${tagComment(tag)}') > 0 AND wait_event_type = 'Lock'`;
@@ -84,9 +83,10 @@ export class PostgresAdminStatements implements AdminStatements {
       AND xact_start <= clock_timestamp() - interval '${Math.floor(age * 0.99)} ms'`;
   }
 
-  // Kills a holder's session if it is still running a query. `age`, the age of the holder's transaction, makes sure that a later
-  // transaction in the same session is spared. The connection's random id (`_tag`) is of no use here, because the application's own queries
-  // don't contain it.
+  // Kills a holder's session if it is still running a query. The session's transaction must be at least `age` milliseconds old, so that a
+  // later transaction in the same session is spared.
+  //
+  // `_tag`, the connection's random id, can't identify the session here, because the application's own queries don't contain it.
   endWork({ session }: Grant, _tag: string, age: number): string {
     return `SELECT pg_terminate_backend(${session}) WHERE EXISTS (${this.lookAtWork(session, age)})`;
   }

@@ -27,6 +27,8 @@ export abstract class ExpiringLease implements StrategyLease {
   private releasing: Promise<void> | undefined;
 
   /**
+   * Starts the lease for a lock that the store has just granted.
+   *
    * @param strategy - the name of the strategy, for errors
    * @param remaining - milliseconds for which the store keeps the lock from now on
    */
@@ -46,7 +48,10 @@ export abstract class ExpiringLease implements StrategyLease {
    */
   protected abstract extendInStore(duration: number): Promise<boolean>;
 
-  /** Makes the store free the lock after a delay: at once if it is 0. Called once, also when the lock was lost. */
+  /**
+   * Makes the store free the lock after `delay` milliseconds, or at once if `delay` is 0. It is called once per lease, even if the lock was
+   * lost.
+   */
   protected abstract releaseInStore(delay: number): Promise<void>;
 
   get signal(): AbortSignal {

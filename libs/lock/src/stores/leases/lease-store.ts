@@ -33,11 +33,11 @@ export interface LeaseAnswer {
   /** Whether the store has reserved the lock for this call, so that it gets the lock next. The call then polls more often. */
   readonly isNext?: boolean;
   /**
-   * Set this if the store refuses the lock although nobody may hold it, for example because it is reserved for another waiter. The value is
-   * the number of milliseconds until it is clear who gets the lock.
+   * Set this if the store refuses a lock that possibly has no holder, for example because the lock is reserved for another waiter. The
+   * value is the number of milliseconds until it is clear who gets the lock.
    *
-   * Even a call with `waitTime: 0` keeps trying for that long. Otherwise every server could skip a scheduled job as "busy", and none would
-   * run it.
+   * The refused call keeps trying for that long, even with `waitTime: 0`. Otherwise all servers could skip a scheduled job as "busy",
+   * although none of them runs it.
    */
   readonly undecidedFor?: number;
 }

@@ -27,7 +27,10 @@ export class LocalCalls {
   lease: StoreLease | undefined;
   /** One function for each call that waits for the key. Calling the function rejects that call with the given error. */
   readonly waiters = new Set<(reason: Error) => void>();
-  /** Since when the calls of this process have passed the lock among themselves, without another process getting it in between. */
+  /**
+   * The time at which the current streak began. In a streak, the calls of this process pass the lock among themselves, and no other process
+   * gets it. A long streak is interrupted, so that other processes don't starve.
+   */
   streakSince: number | undefined;
   /** Wakes the call that polls the store for this key from its sleep between two polls. Undefined while no call sleeps. */
   wake: (() => void) | undefined;

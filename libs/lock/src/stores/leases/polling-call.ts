@@ -11,9 +11,9 @@ import type { Grant } from './store-lease.js';
 const MAX_STREAK_MS = 1_000;
 
 /**
- * The minimum number of extra tries if the store refuses a lock that nobody holds. That happens, for example, when the Redis masters of a
- * quorum split their votes between two calls. These tries are made even after the `waitTime`, each after a sleep of up to
- * `TIE_BREAK_PAUSE_MS`.
+ * How many extra tries a call gets, at least, if the store refuses a lock that nobody holds. For example, with `quorumLock()` two calls can
+ * each get a minority of the Redis masters, so that both are refused. The extra tries are made even if the `waitTime` is over. Before each,
+ * the call sleeps for up to `TIE_BREAK_PAUSE_MS`.
  */
 const MIN_TIE_BREAKS = 5;
 const TIE_BREAK_PAUSE_MS = 30;
@@ -25,8 +25,9 @@ const MIN_PAUSE_MS = 1;
 const FAILURE_PAUSE_MS = 100;
 
 /**
- * A call whose `waitTime` is over normally waits for the result of one fresh poll of the store, to learn which error to throw. After this
- * many milliseconds, it also accepts the error of an older poll. A failing store would probably just take as long to fail again.
+ * Limits how long a timed-out call waits to learn whether to throw "busy" or "store unavailable". The call normally waits for a poll of the
+ * store that was sent after its timeout. After this many milliseconds, it also accepts the failure of a poll that was sent earlier, because
+ * a new poll would probably fail just as slowly.
  */
 const MAX_FRESH_WAIT_MS = 500;
 
@@ -106,10 +107,11 @@ export class PollingCall {
   }
 
   /**
-   * Throws the right error for a call whose wait has timed out: "busy" or "store unavailable". Only one call per key and process polls the
-   * store, so the timed-out call may never have got a response of its own. It therefore waits for the result of the next poll.
+   * Finds out whether a timed-out call should fail as "busy" or as "store unavailable", and throws that error. The call may never have
+   * asked the store itself, because each process lets only one call per key poll the store. So this waits for the result of the next poll.
    *
-   * If the polling call gives up or releases the lock meanwhile, this resolves instead, and the timed-out call polls the store itself.
+   * If the call that was polling gives up or releases the lock meanwhile, this resolves instead. The timed-out call then polls the store
+   * itself.
    */
   private async awaitVerdict(): Promise<void> {
     const { calls } = this;

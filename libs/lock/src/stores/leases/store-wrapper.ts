@@ -8,7 +8,9 @@ const MAX_REPEAT_MS = 2_000;
 
 /** A built-in lease store that can add advice to the message of a failure that won't end by itself, such as a wrong password. */
 export interface AdvisingStore extends LeaseStore {
-  /** What to do about a failure. Undefined if waiting for the store helps. */
+  /**
+   * Returns advice to add to the error message for this failure, such as checking the password. Undefined if the failure may end by itself.
+   */
   adviceOn?(failure: unknown): string | undefined;
 }
 
@@ -22,7 +24,11 @@ export class StoreAccess {
   private readonly releasing = new Set<Promise<void>>();
   private isClosing = false;
 
-  /** @param timeout - milliseconds after which an operation of the store fails. Absent if the store enforces a timeout itself. */
+  /**
+   * Wraps one store for the strategy with this name.
+   *
+   * @param timeout - milliseconds after which an operation of the store fails. Absent if the store enforces a timeout itself.
+   */
   constructor(
     private readonly store: AdvisingStore,
     readonly strategy: string,
@@ -121,9 +127,9 @@ export class StoreAccess {
 }
 
 /**
- * Rejects if the response doesn't come within `timeout` milliseconds.
+ * Adds a timeout to a promise: settles as `response` does, or rejects after `timeout` milliseconds.
  *
- * @param onWait - gets a function that ends the wait sooner
+ * @param onWait - called at once with a function `interrupt`. Calling `interrupt(error)` rejects the returned promise before the timeout.
  */
 export function within<T>(
   response: Promise<T>,

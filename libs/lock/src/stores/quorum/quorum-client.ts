@@ -63,8 +63,10 @@ const RedlockPackage = exportOf(redlock as object, 'default') as new (
 ) => RedlockClient;
 
 /**
- * @throws {LockConfigurationError} the installed `redlock` is older than version 5, so it can't tell a Redis node that refuses the lock
- *   from one that is down.
+ * Checks that the installed package `redlock` has version 5 or later. Older versions can't tell a Redis node that refuses the lock from one
+ * that is down.
+ *
+ * @throws {LockConfigurationError} the installed `redlock` is too old.
  */
 function checkRedlock(): void {
   if (RedlockPackage === undefined || exportOf(redlock as object, 'ResourceLockedError') === undefined) {

@@ -58,8 +58,8 @@ export class EvictionWatch {
   }
 
   /**
-   * Suppresses the warning that Redis can evict locks while the application starts, that is, until the promise `start` has settled. The
-   * startup throws the same text as an error ({@link problem}), so the warning would only repeat it.
+   * Suppresses the warning "Redis can evict locks" until the promise `start` has settled. During the startup, the same text is thrown as an
+   * error ({@link problem}), so the warning would only repeat it.
    */
   holdWarnings<T>(start: Promise<T>): Promise<T> {
     this.isQuiet = true;

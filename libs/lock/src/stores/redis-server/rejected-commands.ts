@@ -40,7 +40,7 @@ const HARMLESS = {
 
 export type ScriptCommand = keyof typeof HARMLESS;
 
-/** A server's reply to each command: a number, or an error. */
+/** Redis' reply to each command that the library has tested for being allowed, by the command's name: a number, or the text of an error. */
 export type Replies = ReadonlyMap<string, number | string>;
 
 /** What the server has forbidden in this error reply: a command, a key or a channel. Undefined for all other errors. */

@@ -15,17 +15,16 @@ import type { LockRoute } from './lock-route.js';
 import type { Alarm } from './lock-route.types.js';
 
 /**
- * The timeout for two waits that have no `waitTime` to limit them:
- * - A call with `waitTime: 0` waits this long for Redis' reply, including a second try on a new connection.
- * - `confirm()`, which checks that a lock is still held, waits for a reconnect until this long after the old connection broke.
+ * The time limit, in milliseconds, for Redis to respond in two situations:
+ * - A call with `waitTime: 0` waits for Redis' reply. The limit includes a second try on a new connection.
+ * - `confirm()`, which checks that a lock is still held, waits for a reconnect. The limit counts from when the old connection broke.
  */
 const REPLY_TIMEOUT_MS = 1_000;
 
 /**
- * Milliseconds between two checks in these short waits:
- * - A call waits a little beyond its `waitTime` for Redis' reply, because the event loop was blocked. A block shorter than this constant
- *   earns no extra time.
- * - `confirm()`, which checks that a lock is still held, waits for a reconnect.
+ * The polling interval, in milliseconds, of two short waits:
+ * - The wait for a reconnect to Redis, when `confirm()` checks that a lock is still held.
+ * - The extra time that a call gets for Redis' reply after the event loop was blocked. Extra time shorter than one interval is dropped.
  */
 const REPLY_POLL_MS = 10;
 
@@ -68,8 +67,10 @@ export class RedisCall implements Caller, StrategyLease {
     this.limit = limit;
     const { clock } = route;
     this.startedAt = clock.now();
-    // The command is sent to Redis only after the current synchronous work, which may take long. So the reply timeout of a call with
-    // `waitTime: 0` starts only then. Any other call measures that delay, so that it can wait that much longer for Redis' reply.
+    // Starts the call's timeout. The request goes to Redis only after the current synchronous work, which may take long. That delay must
+    // not count against Redis:
+    // - For a call with `waitTime: 0`, the timeout for Redis' reply starts after the delay.
+    // - Any other call measures the delay, and may wait that much longer for the reply.
     if (!this.waits) clock.afterTurn(() => this.waitUntil(clock.now() + REPLY_TIMEOUT_MS));
     else if (waitTime !== Infinity) {
       this.waitUntil(this.startedAt + waitTime);
@@ -120,15 +121,15 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * Sets the timer that ends the call's wait at `time`.
+   * Sets the timer that ends the call's wait for the lock at `time`.
    *
-   * Without a reply from Redis by then, the call fails as "unavailable". With the option `whenUnavailable: 'run'`, its method would then
-   * run without the lock. That must not happen while Redis is healthy, so the wait is prolonged in two cases:
-   * - The event loop was blocked. The blocked time is added, once.
-   * - Little of the `waitTime` was left for this key, as after waiting for other keys. Redis then gets {@link MIN_RESPONSE_TIME_MS} to
+   * If Redis hasn't replied by then, the call fails as "unavailable". That must not happen while Redis is healthy, because the option
+   * `whenUnavailable: 'run'` would then run the method without the lock. So Redis gets extra time in two cases:
+   * - The event loop was blocked. The wait is prolonged once, by the blocked time.
+   * - The call has already spent most of its `waitTime`, for example on its other keys. Redis still gets {@link MIN_RESPONSE_TIME_MS} to
    *   reply.
    *
-   * @param replyBy - the end of the prolonged wait, once it has begun
+   * @param replyBy - when the extra time ends. It is passed only while the extra time is running.
    */
   private waitUntil(time: number, replyBy?: number): void {
     if (this.reject === undefined) return;
@@ -153,11 +154,11 @@ export class RedisCall implements Caller, StrategyLease {
   }
 
   /**
-   * Whether this lock stays in memory until its `holdAtLeast` is over, even if the process has very many locks. Only a lock in memory can
-   * be restored if Redis loses data.
+   * True for the locks of scheduled jobs. The process keeps those in memory until their `holdAtLeast` is over, even if it has very many
+   * locks. It can then restore them if Redis loses data. Otherwise a job could run twice.
    *
-   * This is true for the locks of scheduled jobs, because a job could otherwise run twice. A job locks its own key, and a key with `@tick:`
-   * for each single run. `@tick:` may stand anywhere in the key, because a wrapper of the strategy may add a prefix.
+   * A job locks two keys: its own fixed key, and a key with `@tick:` for the single run. `@tick:` may be anywhere in that key, because a
+   * wrapper of the strategy may add a prefix.
    */
   get isAlwaysRestored(): boolean {
     return this.request.isFixedJobKey === true || this.key.includes('@tick:');
@@ -250,8 +251,9 @@ export class RedisCall implements Caller, StrategyLease {
     try {
       await this.extendNow(0);
     } catch (error) {
-      // The check has failed, so this waits for a reconnect and tries once more. The deadline for that is read only once. Each broken
-      // connection moves it, so connections that keep opening and breaking would make the loop below endless.
+      // Redis couldn't confirm that the lock is still held, so this waits for a reconnect and asks once more. The deadline is read once,
+      // before the loop. Each broken connection postpones `connectionDeadline`, so connections that keep breaking could otherwise make the
+      // loop endless.
       const deadline = this.connectionDeadline;
       if (!this.expectsConnection(deadline)) throw error;
       do await sleep(REPLY_POLL_MS);

@@ -1,11 +1,14 @@
 /**
- * The records of jobs in Redis, over the connections of the locks. `PREFIX{@tick:jobs}:record:ID` is a string with the text of one record.
- * `PREFIX{@tick:jobs}:records` is the index: a sorted set of all ids, so that listing needs no SCAN.
+ * Stores the records of scheduled jobs' runs in Redis, using the same connections as the locks. There are two kinds of Redis keys:
  *
- * - These keys can't collide with those of a lock, which end in `}` or `}:queue`. They begin like the keys that mark a job's scheduled run
- *   as taken (`@tick:`), so an ACL that lists the allowed key prefixes covers them already.
- * - They share one Cluster slot, so one script changes a record and the index together.
- * - All of them expire, the index together with its last record. If Redis evicts a record or the index, the next write restores both.
+ * - `PREFIX{@tick:jobs}:record:ID` is a string with one record.
+ * - `PREFIX{@tick:jobs}:records` is the index, a sorted set of all ids. With it, listing the records needs no SCAN.
+ *
+ * The names can't collide with a lock's keys, which end in `}` or `}:queue`. Jobs already lock keys that begin with `@tick:`, so an ACL
+ * that allows those keys allows these too. The common hash tag puts all keys in one Cluster slot, so one script can change a record and the
+ * index together.
+ *
+ * Each record expires, and the index expires with the last record. If Redis evicts a record or the index, the next write restores both.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { JobStore, StoredText } from '../../contracts/internal/job-store.js';

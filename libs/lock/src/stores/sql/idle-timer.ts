@@ -34,8 +34,8 @@ export class IdleTimer {
   }
 
   /**
-   * Records that a call no longer holds its lock. Call this before or during an operation, because only `endOperation()` starts the idle
-   * timer.
+   * Records that a call no longer holds its lock, so that the store may become idle. This doesn't start the idle timer, so `endOperation()`
+   * must be called afterwards.
    */
   removeHolder(owner: string): void {
     this.holders.delete(owner);

@@ -46,8 +46,8 @@ export class LeasePurge {
   }
 
   /**
-   * Stops the cleanup timer while the store is idle, and resolves when no cleanup is running. A cleanup that is due runs first, because an
-   * application that locks only briefly now and then may never keep the timer running for a whole minute.
+   * Stops the once-a-minute cleanup while the store is idle, and resolves when no cleanup is running. If a cleanup is due, it runs first.
+   * Otherwise an application that is never busy for a whole minute would never clean up.
    */
   pause(): Promise<void> {
     const { table, last } = this;

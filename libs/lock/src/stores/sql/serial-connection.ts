@@ -30,9 +30,10 @@ interface Batch<Item, Result> {
 }
 
 /**
- * One database connection with a queue of work, which runs in order. A broken connection is replaced when the next work runs, and the new
- * login and the repeated statement each get the whole `timeout`. If a connection is open but silent, the running work fails after
- * `timeout`, and the connection is replaced.
+ * One database connection with a queue of work, which runs in order.
+ *
+ * If the connection is found broken, a new one is opened and the statement is repeated. The login and the repeated statement each get the
+ * full `timeout`. If the database doesn't respond within `timeout`, the running work fails, and the connection is replaced.
  */
 export class SerialConnection {
   private connection: SqlConnection | undefined;
@@ -46,7 +47,11 @@ export class SerialConnection {
   /** Rejects the wait for the running statement or login at once, with the given error. */
   private interrupt: ((error: Error) => void) | undefined;
 
-  /** @param timeout - milliseconds that the database has for a login, and for a statement */
+  /**
+   * Creates the queue of work. The database connection opens when the first work runs.
+   *
+   * @param timeout - the time limit in milliseconds for a login, and for each statement
+   */
   constructor(
     private readonly driver: SqlDriver,
     private readonly timeout: number,
@@ -74,9 +79,8 @@ export class SerialConnection {
   ): (item: Item) => Promise<Result> {
     let open: Batch<Item, Result> | undefined;
     return async (item) => {
-      // Adds the item to the batch that is waiting for the connection. The item starts a new batch instead if a login to the database has
-      // begun since that batch was queued. A failure of that login fails the whole batch, and a later item should get a login attempt of
-      // its own.
+      // Adds the item to the batch that is waiting for the connection, unless a login to the database has begun since that batch was
+      // queued. If that login fails, the whole batch fails. A later item deserves its own attempt to log in, so it starts a new batch.
       if (open?.loginAt === this.loginAt && open.items.length < MAX_BATCH) {
         open.items.push(item);
         return (await open.done)(item);

@@ -54,8 +54,8 @@ export class SqlJobStore implements JobStore {
   }
 
   /**
-   * Returns all job records. A missing table means that there is no job yet, because the first job creates the table. If the table may not
-   * or could not be created, this throws instead.
+   * Returns all job records. If their table is missing, the list is empty, because the table is created only when the first job runs. But a
+   * missing table throws if `createTable` is off, or if creating the table has failed.
    */
   list(): Promise<readonly StoredText[]> {
     return this.withTable(

@@ -2,16 +2,17 @@
  * The store of `sqlLock()`. It keeps leases as rows of a table, which `sql/lease-table.ts` describes. No transaction stays open, and no
  * session has state. Taking a free lock is one statement, and releasing it is another.
  *
- * **It has two connections**, which never join a transaction of the application. Renewals use one, so that waiters can't delay them.
- * Everything else uses the main one. Both close while no lock is held or awaited, so that a serverless database can pause. Each opens again
- * at its next statement.
+ * **It has two connections**, which never join a transaction of the application. One is for renewals, so that waiters can't delay them. The
+ * main connection takes and releases locks. Both close while no lock is held or awaited, so that a serverless database can pause. Each
+ * opens again at its next statement.
  *
  * **Reports of stuck locks** (`lease-notices.ts`) are written on the connection for renewals, so that they never delay taking or releasing
- * a lock. If a report blocks a renewal, the renewal uses the main connection. A third connection for reports might use up the server's last
- * free one, which a lock may need.
+ * a lock. If a report delays a renewal, the renewal is sent on the main connection too. Reports get no third connection, because the server
+ * may have few to spare.
  *
- * **No process starves.** A waiter that finds the lock held *reserves* it, unless a call that has waited longer did. Only that waiter can
- * get a reserved lock, so the holder's process can't release it and take it again. Waiters read the row until they can take the lock.
+ * **No process starves.** The call that has waited longest reserves the lock, by writing its id into the lock's row. Only that call can
+ * take the lock next. So a busy process can't keep releasing the lock and taking it again. Waiters poll the row until they can take the
+ * lock.
  */
 import {
   LockConfigurationError,
@@ -94,8 +95,8 @@ export class SqlStore implements AdvisingStore {
   private readonly idle: IdleTimer;
   private ready: Ready | undefined;
   /**
-   * Finds or creates the lease table. Operations don't share one cached promise for this. So if an attempt fails, an operation that arrived
-   * during it gets a new attempt, and not the old error.
+   * Finds or creates the lease table. An operation that arrives during a running attempt doesn't share that attempt's promise. So if the
+   * attempt fails, the operation gets a new attempt instead of the old error.
    */
   private readonly findTable: (_: void) => Promise<Ready>;
 
@@ -178,9 +179,9 @@ export class SqlStore implements AdvisingStore {
       if (row === undefined) return { isTaken: false, isNext: true, undecidedFor: 0 };
       const isNext = await this.reserve(rows, row, claim);
       if (row.remaining > 0) return { isTaken: false, isNext, holder: holderOf(row).name };
-      // The lock is free, but may be reserved for a waiter that has waited longer. `undecidedFor` makes this call keep trying, even with
-      // `waitTime: 0`, until that waiter takes the lock or its reservation expires. If that waiter has died, this takes about half a second
-      // with the default `retryDelay`.
+      // Nobody holds the lock, but it may be reserved for a call that has waited longer. So this call must not fail as "busy" yet.
+      // `undecidedFor` makes it keep trying, even with `waitTime: 0`, until the lock is taken or the reservation expires. The reservation
+      // of a dead process expires after about half a second with the default `retryDelay`.
       return { isTaken: false, isNext, undecidedFor: row.next?.remaining ?? 0 };
     });
   }

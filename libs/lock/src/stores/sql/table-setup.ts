@@ -41,8 +41,8 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
     throw asTableError(new LockConfigurationError(message, { strategy }));
   }
   const table = driver.tableIn(schema);
-  // A hint that is added to the error only if the table is missing: the table may belong in another schema. If the table exists, the hint
-  // would be dangerous. Other servers may keep their locks in it, and a server that switched to another schema would not exclude them.
+  // A hint for the error about a missing table: the table may belong in another schema. Errors about an existing table don't get this hint,
+  // because following it would be dangerous. A server that switched schemas would no longer see the other servers' locks.
   const elsewhere =
     settings.schema === undefined && driver.id === 'postgres'
       ? ' If it belongs in another schema, give sqlLock() the option schema on all servers.'

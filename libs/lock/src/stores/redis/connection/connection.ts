@@ -32,7 +32,7 @@ const MAX_PACKET = 32;
 /** The error with which a connection is closed when Redis has not replied in time. */
 export class SilenceError extends Error {}
 
-/** Callbacks of a {@link Connection}. */
+/** The callbacks by which a connection to Redis reports that it has ended, or that it may be dead. */
 export interface ConnectionOwner {
   ended(reason: Error): void;
   /**
@@ -146,8 +146,8 @@ export class Connection implements ServerConnection {
   }
 
   /**
-   * Reports how many replicas have received this connection's writes. Callers share one `WAIT` command at a time, which covers all writes
-   * before it. While replicas are down, each `WAIT` delays all later commands.
+   * Reports how many replicas have received this connection's writes, by Redis' command `WAIT`. Simultaneous requests share one `WAIT`,
+   * which covers all earlier writes. Sharing matters while replicas are down, because each `WAIT` then delays all later commands.
    */
   countReplicas(wanted: number, onReply: (replicas: number | Error) => void): void {
     this.uncounted.push(onReply);

@@ -6,11 +6,11 @@ const CHECK_PAUSE_MS = 5_000;
 const MAX_SILENCE_MS = 2_000;
 
 /**
- * Notices that the socket for Pub/Sub messages is dead, if that is a separate socket, as under the protocol RESP2. No command waits for a
- * reply on that socket, so the messages that give a lock to a waiter would get lost unnoticed.
+ * Checks that the socket for Pub/Sub messages is still alive. Under the protocol RESP2, that is a separate socket on which no command waits
+ * for a reply. If it died, the messages that give a lock to a waiter would get lost unnoticed.
  *
- * It checks only while locks are used, and never on a Cluster. Until the socket is replaced, waiters can fail with `LockBusyError` for some
- * seconds.
+ * The check runs only while locks are in use, and never on a Cluster. Replacing a dead socket takes some seconds, in which waiters can fail
+ * with `LockBusyError`.
  */
 export class InboxWatch {
   isSilent = false;

@@ -14,8 +14,9 @@ import {
 /**
  * The Redis commands that the Lua scripts need, apart from publishing. The first connection to a server tests that each is allowed.
  *
- * Commands that locks work without are not tested. Without INFO, the library warns only with `afterRestart: 'always'`. Without GETRANGE,
- * SETRANGE, PTTL, PUBSUB or CLIENT, locks with many holders are slower, as is the cleanup after a broken connection.
+ * Optional commands are not tested, because locks work without them:
+ * - INFO. If it is forbidden, the library warns only with the option `afterRestart: 'always'`.
+ * - GETRANGE, SETRANGE, PTTL, PUBSUB and CLIENT. They only speed up locks with many holders, and the cleanup after a broken connection.
  */
 const COMMANDS: readonly ScriptCommand[] = [
   'TIME',
@@ -85,8 +86,8 @@ export async function runPreflight(
   if (refusedBy(waited) !== undefined) missing.push('WAIT (for the option replicas)');
   const isKeyRefused = refusedIn(replies, 'key').length > 0;
   if (isKeyRefused) doubts.push(`the keys ${key?.replace(/\{[^{]*$/, '*')}`);
-  // Chooses the keys for the Pub/Sub test below. It gets none if the test of EVAL above has failed. The cause may be that the key belongs
-  // to another Cluster node, and then the key's channel can't be tested on this node either.
+  // The Pub/Sub test below uses the test keys only if the test of EVAL has succeeded with them. If EVAL has failed, the key may belong to
+  // another Cluster node, and then its channel can't be tested on this node either.
   const keys = replies.get('EVAL') === 0 ? settings.keys : [];
   const channel = settings.inbox ?? (keys.length > 0 ? `${key}:inbox:trial` : undefined);
   if (channel === undefined) return { sharded, missing, doubts };
@@ -98,11 +99,11 @@ export async function runPreflight(
       `the channels ${channel.replace(/(\{[^{]*|[^:]*)$/, '*')}`,
     );
   }
-  // If the test message didn't arrive through sharded Pub/Sub, this tries ordinary Pub/Sub instead. Sharded messages get lost when one
-  // endpoint hides several shards, as with Redis Enterprise, because a script reaches only the channels of its own shard.
+  // The next lines fall back to ordinary Pub/Sub if the test message got lost in sharded Pub/Sub. That happens when one address hides
+  // several shards, as with Redis Enterprise, because a script reaches only the channels of its own shard.
   //
-  // If the message doesn't arrive that way either, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl`
-  // to notice that a lock was released.
+  // If ordinary Pub/Sub loses the message too, the startup warns. Locks are still exclusive then, but a waiter can take up to one `ttl` to
+  // notice a release.
   if (!handOff.isLost || settings.inbox === undefined) return { sharded, missing, doubts };
   const plain = sharded ? await tryHandOff(sockets, false, keys, channel) : handOff;
   const isBetter = !plain.isLost && !plain.isChannelRefused && plain.refused.length === 0;

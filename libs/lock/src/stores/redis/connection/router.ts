@@ -7,7 +7,7 @@ import type { Servers } from '../lock-route.types.js';
 import type { ConnectionSource } from './connection-source.js';
 import { Connector, type ConnectorUser, type SharedSettings } from './connector.js';
 
-/** Callbacks of a {@link Router}. */
+/** The callbacks that receive the connection events and Pub/Sub messages of all Redis servers that store locks. */
 export interface RouterUser extends Omit<ConnectorUser, 'failed' | 'suspected'> {
   /** Called when the Cluster's slots were read again, so locks may have moved to other servers. */
   rerouted(): void;

@@ -28,8 +28,8 @@ export interface Entry {
   readonly askedAt: number;
   ticket: string;
   /**
-   * The arrival number (`Waiter.order`) of the last call that shares this place in Redis' queue. It is Infinity with the option `bypass`,
-   * which lets calls that arrive later join this place, and so overtake other processes.
+   * Several calls of this process can share this place in Redis' queue. This is the arrival number (`Waiter.order`) of the last of them. It
+   * is Infinity with the option `bypass`, which lets later calls join too, and so overtake the waiters of other processes.
    */
   last: number;
   /** How many waiting calls share this queue entry. */
@@ -58,8 +58,8 @@ export function textOf({ id, count, lease, limit }: Entry): string {
 interface Holder {
   readonly call: Caller;
   /**
-   * The fencing token under which Redis first granted the lock that this call holds. If Redis loses its data and grants the lock to this
-   * process again, the new `Grant` has another token. This one is kept because a forced release may still name it.
+   * The fencing token of the lease under which this call first got the lock. If Redis loses its data, the call may continue under a new
+   * lease with another token. The first token is kept, because a forced release may still refer to it.
    */
   readonly grantToken: string;
   /** The time until which the holder has asked to extend the lock, while Redis' reply is pending. 0 if no extension is pending. */
@@ -97,8 +97,9 @@ export class Grant {
   /** How many holders the lock may have at once. It is 1 for an exclusive lock. */
   readonly limit: number = 1;
   /**
-   * How many calls of this process have held the lock since Redis granted it. The process passes the lock from one of its calls to the next
-   * until this number reaches `count`. `extend()` raises it to `count`, so that an extended lock isn't passed on.
+   * How many calls of this process have held the lock under this lease. The process passes the lock from call to call, without asking
+   * Redis, until this number reaches the limit `count`. An extended lease must not be passed on, so `extend()` sets this number to the
+   * limit.
    */
   served = 0;
   holder: Holder | undefined;
@@ -176,10 +177,10 @@ export class Grant {
   }
 
   /**
-   * Whether the lease must be renewed before this call gets the lock, because too little of it is left. The call needs half a `ttl`, in
-   * case it starts slowly. It also needs its whole `holdAtLeast`, or a crash would free the lock too early.
+   * Whether this process's lease has too little time left for this call, and must be renewed before the call gets the lock. The call needs
+   * at least half its `ttl`, in case it starts slowly. It also needs its whole `holdAtLeast`, or a crash would free the lock too early.
    *
-   * The result is false right after a full renewal, even if the lease is short. The reply was slow then, and another renewal would do no
+   * A lease that has just been renewed is always accepted. If it is still short, Redis' reply was slow, and another renewal would do no
    * better.
    */
   isTooShortFor(call: Caller, now: number): boolean {
@@ -317,8 +318,8 @@ export class Grant {
     if (this.renewAt === Infinity) return;
     const ttl = this.holder?.call.ttl ?? this.lease;
     this.renewAt = this.confirmedAt + ttl / 3;
-    // Renews earlier if needed, so that a holder always has two thirds of its `ttl` left. This applies only while a call holds the lock. At
-    // other times a renewal doesn't lengthen the lease, so this rule would trigger renewals endlessly.
+    // Moves the renewal earlier if needed, so that the holder always has two thirds of its `ttl` left. This is skipped while no call holds
+    // the lock. A renewal doesn't lengthen the lease then, so each renewal would make the next one due at once.
     if (this.holder !== undefined) this.renewAt = Math.min(this.renewAt, this.deadline - (ttl * 2) / 3);
   }
 }
@@ -349,17 +350,17 @@ export function leaseOf({ ttl, holdAtLeast }: Caller): number {
 }
 
 /**
- * The milliseconds that a holder gets to reconnect and restore its lock after Redis has lost data. It is used only for calls with a long
- * `holdAtLeast` and a `ttl` shorter than this: see {@link gracePeriodOf}.
+ * The milliseconds that a holder gets to reconnect and restore its lock after Redis has lost data. Nobody else gets the lock meanwhile.
+ * This value caps that time for a call with a long `holdAtLeast`, unless the call's `ttl` is longer. See {@link gracePeriodOf}.
  */
 const RECONNECT_TIME = 10_000;
 
 /**
- * Returns a call's grace period: how long Redis gives the lock to nobody after it may have lost its data. In that time, a holder that Redis
+ * Returns a call's grace period: for how long nobody gets the lock after Redis may have lost its data. In that time, a holder that Redis
  * has forgotten can restore its lock.
  *
- * The period is as long as the call's lease, which includes its `holdAtLeast`. But a `holdAtLeast` of hours must not block the lock for
- * hours, and make all servers skip the next job. So the period is at most the `ttl` or 10 seconds, whichever is longer.
+ * The period is normally the call's `ttl`, or its `holdAtLeast` if that is longer. But a `holdAtLeast` adds nothing beyond 10 seconds.
+ * Otherwise a scheduled job with a `holdAtLeast` of hours would be blocked for hours, and all servers would skip its next run.
  */
 export function gracePeriodOf(call: Caller): number {
   return Math.min(leaseOf(call), Math.max(Math.ceil(call.ttl), RECONNECT_TIME));

@@ -22,9 +22,9 @@ export class RedisClock {
     const atMost = redisNow - sentAt;
     const atLeast = redisNow - receivedAt - 1;
     const known = this.bound(receivedAt);
-    // This reply shows that Redis' clock is ahead of the local one by between `atLeast` and `atMost`. The earlier upper bound (`known`) is
-    // kept if it lies in that range, because it is more precise. If it is below the range, one of the clocks was adjusted, and it is
-    // replaced.
+    // This reply shows that Redis' clock is ahead of the local clock by something between `atLeast` and `atMost`. If the previous estimate
+    // (`known`) lies in that range, it is more precise than `atMost`, and is kept. An estimate below the range means that a clock was
+    // adjusted, so it is replaced too.
     if (known !== undefined && known < atMost && known >= atLeast) return;
     this.ahead = atMost;
     this.observedAt = receivedAt;

@@ -24,8 +24,10 @@ export interface LockReport {
    */
   readonly tickets: ReadonlyMap<number, string>;
   /**
-   * Set if the command tried to release leases that had already vanished from Redis. `tokens` are their fencing tokens. `counter` is the
-   * last fencing token that Redis knew before the command. If it is lower than one of `tokens`, the lock's key was deleted.
+   * Set if the command tried to release leases that had already vanished from Redis.
+   * - `tokens`: the fencing tokens of those leases.
+   * - `counter`: the last fencing token that Redis knew before the command. If it is lower than one of `tokens`, somebody has deleted the
+   *   lock's Redis key.
    */
   readonly missed: { readonly counter: string; readonly tokens: readonly string[] } | undefined;
 }
@@ -57,8 +59,9 @@ export const Code = {
   /** A forced release found the lock free. */
   FREE: 'N',
   /**
-   * Redis can't do a forced release of one fencing token by itself. It has granted the lock for several calls of one process, which hold it
-   * one after another. Only that process knows which of them has the lock now.
+   * The reply to a forced release that Redis can't carry out by itself. Redis has granted the lock to a batch of calls of one process,
+   * which hold it one after another. Only that process knows whether the call with the given fencing token has the lock now, so the process
+   * must be asked.
    */
   BATCH: 'B',
   /** A Pub/Sub message that tells the holder that its lock was released by force. */

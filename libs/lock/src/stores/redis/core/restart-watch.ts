@@ -7,12 +7,12 @@ import type { RedisClock } from './redis-clock.js';
 import { ServerStart } from './server-start.js';
 
 /**
- * After a restart, Redis may have forgotten held locks, and can't tell that itself. So for a grace period no call gets a lock, while the
- * holders restore theirs. This setting says which starts of Redis get that grace period:
- * - `seen`: only a restart that this process has witnessed.
- * - `young`: also a start before this process first connected, but only until Redis has run for {@link RECENT_START_MS}. This is the
- *   default of `redisLock()`, and not a value that users can pass.
- * - `always`: every start, for the whole grace period.
+ * Says which starts of Redis are followed by a grace period. A restarted Redis may have forgotten held locks. In the grace period no call
+ * gets a lock, so that the holders can restore theirs.
+ * - `seen`: only a restart that happens after this process has first connected.
+ * - `young`: also an earlier start, but that grace period ends once Redis has run for {@link RECENT_START_MS}. This is the default of
+ *   `redisLock()`. Users can't pass this value.
+ * - `always`: every start, with the full grace period.
  */
 export type AfterRestart = 'seen' | 'young' | 'always';
 

@@ -1,4 +1,4 @@
-/** What `sqlLock()` needs of a database driver. `pg.ts` and `mysql2.ts` implement it. */
+/** The interface through which `sqlLock()` opens database connections and runs statements. `pg.ts` and `mysql2.ts` implement it. */
 import {
   type OptionalPackage,
   unsupportedPackageError,
@@ -81,7 +81,11 @@ export function failureIn({ failures }: SqlDriver, error: unknown): SqlFailure |
   return kinds.find((kind) => failures[kind].some((known) => known === code || known === errno));
 }
 
-/** @throws {LockConfigurationError} the package is not installed. */
+/**
+ * Loads the package of a database driver, such as `pg`, and returns its exports.
+ *
+ * @throws {LockConfigurationError} the package is not installed.
+ */
 export function requirePackage<Package>(
   name: OptionalPackage,
   load: () => { readonly exports?: unknown; readonly cause?: unknown },

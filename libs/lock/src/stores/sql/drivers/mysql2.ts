@@ -81,7 +81,11 @@ export function isMysqlPool(pool: object): boolean {
   );
 }
 
-/** @throws {LockConfigurationError} the package is not installed. */
+/**
+ * Creates the driver with which `sqlLock()` connects to MySQL or MariaDB.
+ *
+ * @throws {LockConfigurationError} the package `mysql2` is not installed.
+ */
 export function mysqlDriver(source: DriverSource): SqlDriver {
   const mysql = requirePackage<Mysql2>('mysql2', loadMysql2);
   // Returns a mysql2 pool from which to copy the connection settings. It is called for each new connection, because the application may

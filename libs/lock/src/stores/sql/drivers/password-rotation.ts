@@ -23,8 +23,8 @@ export function followPassword(
   ofUrl?: string,
 ): SqlDriver {
   const used = source.options as Options;
-  // Turns password rotation off if the password comes from a MySQL URL. Otherwise a password that the application later adds to its options
-  // would override the URL's, because mysql2 prefers the options.
+  // A password from a MySQL URL is never rotated. mysql2 prefers the options to the URL, so reading the options again could replace the
+  // URL's password with one that the application has added later.
   if (kind === 'mysql' && ofUrl !== undefined && !used['password']) return driverOf(source);
   // Reads the first password without calling a getter. A getter may return an access token that doesn't exist yet at startup.
   let last: unknown = Object.getOwnPropertyDescriptor(used, 'password')?.value;

@@ -13,11 +13,14 @@ const MYSQL_TLS = new Map<string, object | undefined>([
 ]);
 
 /**
- * Turns the `url` of `sqlLock()` into the settings of a driver. It handles what the drivers would get wrong in the URLs of managed
- * services. pg lets `sslmode` replace the option `ssl` with its certificate, and ignores Prisma's `schema`. mysql2 ignores `ssl-mode`, and
- * would connect without TLS.
+ * Turns the `url` of `sqlLock()` into the settings of a driver. It corrects three things that the drivers get wrong in the URLs of managed
+ * services:
+ * - If the URL has `sslmode`, pg drops the option `ssl`, and so loses the certificate in that option.
+ * - pg ignores Prisma's URL parameter `schema`.
+ * - mysql2 ignores the URL parameter `ssl-mode`, and would connect without TLS.
  *
- * @throws {LockConfigurationError} the TLS mode is unknown or can't be kept, or pg would ignore an option that says where the locks are.
+ * @throws {LockConfigurationError} the URL's TLS mode is unknown or can't be enforced, or pg would ignore the option `host`, `port` or
+ *   `database`.
  */
 export function sourceOfUrl(
   { kind, href, host, port, username, database }: StoreUrl,
