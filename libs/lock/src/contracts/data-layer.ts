@@ -1,6 +1,6 @@
 /**
- * What the library needs of an ORM or database client, and what it offers one. A **handle** (`Tx`) is the client's object for a
- * transaction or a savepoint.
+ * The interfaces for adding `transaction: true` to an ORM or database client. The adapter for a client implements `DataLayer`. `Tx` is the
+ * client's object for a transaction or savepoint, such as the `tx` in `db.transaction((tx) => …)`. The library calls it a **handle**.
  */
 
 /**
@@ -69,9 +69,13 @@ export interface DataLayer<Tx extends object = object> {
    */
   current?(args: readonly unknown[]): Tx | undefined;
   /**
-   * Called once. From then on, report to `observer` each transaction that the application begins itself. The layer must also implement
-   * `current`, and a `route` that returns the same object that it gets. Every COMMIT and ROLLBACK must be sent through the `gate` that
-   * `route` receives.
+   * Implement this to tell the library about the transactions that the application begins itself. It is called once. From then on, report
+   * each such transaction to `observer`.
+   *
+   * A layer with `watch` must also:
+   * - implement `current`;
+   * - implement `route`, and return the same object that `route` gets;
+   * - send every COMMIT and ROLLBACK through the `gate` that `route` gets.
    */
   watch?(observer: TransactionObserver<Tx>): void;
   readonly traits?: DataLayerTraits;

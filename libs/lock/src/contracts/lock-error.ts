@@ -228,8 +228,8 @@ export const UNCONFIRMED_COMMIT = 'the COMMIT was not confirmed';
 export const ENDING_STATEMENT = 'a statement ended its transaction';
 
 /**
- * This text and the next two are the first words of a `LockLostError.reason`. A higher value of an option, such as `holdAtMost`, prevents
- * these losses, so the error's message names that option. `redisLock()` has its own copy of the next two texts.
+ * This text and the next two begin the `reason` of a `LockLostError`. Each stands for a loss that the user can prevent by raising an
+ * option, such as `holdAtMost`, so the error's message advises that. `redisLock()` has its own copy of the next two texts.
  */
 export const HELD_TOO_LONG = 'it was held for holdAtMost';
 const NOT_RENEWED = 'it could not be renewed before its lease ended';
@@ -274,7 +274,8 @@ function adviceOnLoss(reason: string, isRolledBack: boolean, remedy: string | un
   const outcome = isRolledBack
     ? "The call's transaction was rolled back"
     : 'The work may be done, wholly or in part';
-  // If the call's very first write was rejected, `remedy` already says which work may have been done. So `outcome` is left out.
+  // The message normally begins with `outcome`, which says whether the work may be done. That is left out if the library has rejected the
+  // call's first write, and no rollback is known. `remedy` then says more exactly which work may have been done.
   if (remedy !== undefined)
     return reason.endsWith(FIRST_WRITE_REFUSED) && !isRolledBack ? remedy : `${outcome}. ${remedy}${wayOut}`;
   const retry = isRolledBack

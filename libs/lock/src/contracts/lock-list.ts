@@ -73,8 +73,8 @@ export interface ListedLock {
     readonly holders: number;
     readonly calls: number;
     /**
-     * The process that has run out of database connections. Set only if its slow call waits for this lock. Absent if the process is the one
-     * that holds the lock.
+     * The process that has run out of database connections, if its slow call is waiting for this lock. Absent if the slow call holds this
+     * lock, because the process is then that of the holder.
      */
     readonly waitingOn?: ListedProcess;
   };
@@ -90,7 +90,7 @@ export interface ListedLock {
 
 type Blocked = Pick<ListedLock, 'key' | 'strategy' | 'behind'>;
 
-/** Whether the holder of the first lock is waiting for the lock `other`. */
+/** Whether one lock is blocked by another: the holder of the lock in the first argument is waiting for the lock `other`. */
 export function isBehind({ behind, strategy }: Blocked, other: Blocked): boolean {
   return behind === other.key && strategy === other.strategy;
 }

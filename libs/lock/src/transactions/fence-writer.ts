@@ -27,8 +27,8 @@ export interface FenceWriter {
    */
   readonly writesAllAtOnce: boolean;
   /**
-   * What is needed to check whether another holder of the lock has written since the transaction took its REPEATABLE READ snapshot. Set
-   * only if the transaction may have read before it got its lock.
+   * The transaction's REPEATABLE READ snapshot, and a way to read the lock table. With these, `writeFences` checks whether another holder
+   * of the lock has written since the snapshot. Set only if the transaction may have read before it got its lock.
    */
   readonly earlierReads?: { readonly snapshot: Snapshot; readonly table: Omit<FenceTable, 'write'> };
   readonly purge: Pick<TablePurge, 'wrote'>;
@@ -58,12 +58,13 @@ export async function writeFences(
     const rows = await write(stored);
     group.forEach((fence, index) => checkFence(fence, rows[index], writer.strategy));
     for (const { key } of group) writer.purge.wrote(key);
-    // Each holder of a lock gets a higher token, and writing a token fails if the lock table has a higher one. For an old token, a
-    // successful write proves nothing, because the table's cleanup may have deleted a later holder's row. So collect the old tokens, and
-    // ask the lock store below whether their locks are still held.
+    // Collects the locks whose fencing token is old. The lock store is asked below whether they are still held.
     //
-    // With `redisLock()` and `sqlLock()`, a token shows its age: it is about the microseconds since 1970 (below 2^53). Other tokens of a
-    // custom strategy all look old, so each of its calls asks the store.
+    // Normally the write above reveals a lost lock: it fails if the lock table has a later holder's higher token. But if the token is old,
+    // the table's cleanup may have deleted that holder's row.
+    //
+    // A token of `redisLock()` or `sqlLock()` shows its age, because it is about the microseconds since 1970 (below 2^53). If a custom
+    // strategy's tokens aren't such timestamps, they all look old, so the store is always asked.
     doubtful.push(...group.filter((fence, index) => mayHaveLostRow(fence, rows[index])));
   }
   if (doubtful.length > 0) await confirmFences(doubtful);

@@ -1,8 +1,9 @@
 /**
- * Finds the transactions that a transactional call is given inside an argument, as in `addItem({ manager }, id)`.
+ * Finds a transaction that is passed to a locked method inside an argument, as in `addItem({ manager }, id)`, so that a call with a
+ * transaction can join it.
  *
- * The search covers a plain object's `manager`, and properties whose key is a `Symbol`, as in Vendure's `RequestContext`. Inside
- * `outsideLocks()`, such a manager is ignored.
+ * Two kinds of property are searched: the `manager` of a plain object, and properties whose key is a `Symbol`, as in Vendure's
+ * `RequestContext`. Code in `outsideLocks()` ignores a transaction that began before that `outsideLocks()`.
  */
 import { isProxy } from 'node:util/types';
 import { leftLocksAt } from '../core/context/outside-locks.js';

@@ -17,7 +17,11 @@ import { refusalInUntracked } from './guards/untracked-transactions.js';
 
 /** The entry point through which the locked calls of one application find, join and begin database transactions. */
 export class TransactionCoordinator implements Coordinator {
-  /** @param configured - the `transactions` of `LockModule.forRoot` */
+  /**
+   * Creates the coordinator of one application's transactions.
+   *
+   * @param configured - the option `transactions` of `LockModule.forRoot`, which runs the calls with `transaction: true`
+   */
   constructor(
     private readonly configured?: LockTransactions,
     private readonly isOpenTransaction: (arg: unknown) => boolean = () => false,
@@ -88,9 +92,10 @@ function enterAll<T>(given: readonly HandleTarget[], start: () => Promise<T>): P
 }
 
 /**
- * Starts a locked call outside a transaction that `typeorm-transactional` has suspended. For `Propagation.NOT_SUPPORTED`, that package
- * begins a transaction and at once hides it from the method. The hiding shows only one microtask after the begin, so the call waits that
- * long.
+ * Starts a locked call, and keeps it out of a transaction that `typeorm-transactional` has suspended.
+ *
+ * For `Propagation.NOT_SUPPORTED`, that package begins a transaction, but runs the method outside it. The library can detect this only one
+ * microtask after the transaction has begun, so the call waits that long.
  */
 function outsideSuspended<T>(start: () => Promise<T>): Promise<T> {
   const frame = currentFrame();

@@ -34,7 +34,7 @@ export class ArrivalQueue<Item> {
     this.places.set(item, place);
   }
 
-  /** Does nothing if the item is not in the queue. */
+  /** Removes an item, if it is in the queue. */
   delete(item: Item): void {
     const place = this.places.get(item);
     if (place === undefined) return;

@@ -34,8 +34,9 @@ interface Failure {
 export function logFailure(logger: Logger, text: string, error: unknown): void {
   const failures = failuresOf(error);
   const withStacks = `${text} ${failures.map(wholeOf).join('\nCaused by: ')}`;
-  // The text for Nest's own logger leaves out the stacks if that logger prints them itself. It doesn't in Nest 10, which is recognized by
-  // the missing `printAsJson`. In the JSON format, it also prints nothing of an error from another realm, such as Jest's.
+  // Builds the text for Nest's own logger. The stacks are left out, because that logger prints them itself. They stay in two cases:
+  // - Nest 10, recognized by the missing `printAsJson`, doesn't print them.
+  // - The error is no `instanceof Error`, as happens in Jest's sandbox. Nest's JSON format prints nothing of such an error.
   const forNest = (printer: ConsoleLogger): string =>
     'printAsJson' in printer && error instanceof Error
       ? [text, ...failures.flatMap(missingMessageOf)].join(' ')

@@ -2,7 +2,7 @@
 export class LogThrottle {
   private readonly quietUntil = new Map<string, number>();
 
-  /** @param interval - milliseconds */
+  /** Creates a throttle that allows one warning per topic every `interval` milliseconds. */
   constructor(private readonly interval: number) {}
 
   allows(topic: string): boolean {

@@ -1,5 +1,6 @@
 /**
- * Wraps methods of other packages. Use this instead of assigning a method, except on a short-lived object such as a client's `tx` or query.
+ * Helpers for patching the methods of other packages, such as an ORM's. Use them instead of assigning a new function to the method. A plain
+ * assignment is fine only on a short-lived object, such as a client's `tx` or query.
  */
 import { ownerOf, unbound } from './provider-proxies.js';
 import { processGlobal } from './process-global.js';

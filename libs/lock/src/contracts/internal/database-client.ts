@@ -1,4 +1,7 @@
-/** What `clsTransactions()` needs of Prisma, Kysely, Knex and Drizzle to make a `DataLayer`. Each has a `client.ts` in its folder. */
+/**
+ * The interfaces through which the library uses Prisma, Kysely, Knex and Drizzle, for example to intercept their queries. Each client's
+ * folder has a `client.ts`, from which `clsTransactions()` builds a `DataLayer`.
+ */
 import type { NestedTransaction, QueryGate, Statement } from '../data-layer.js';
 import type { LockIntegrations } from '../integrations.js';
 
@@ -44,8 +47,9 @@ export interface ParameterGate<Tx> extends QueryGate<Tx> {
 }
 
 /**
- * Finds one kind of database client among the application's providers, and watches its transactions, even if no data layer is configured.
- * Each supported client has an implementation in its `watch.ts`.
+ * Recognizes one kind of database client, such as Prisma, among the application's providers, and observes its transactions. A lock inside
+ * such a transaction can then last until the commit, even if the option `transactions` isn't configured. Each supported client has an
+ * implementation in its `watch.ts`.
  */
 export interface ClientWatch {
   /** The property of the `LockModule` option `integrations` with which users turn off the watching of this client. */
@@ -66,8 +70,8 @@ export interface ClientWatch {
 export type RawQuery = (tx: never, sql: string) => Promise<unknown>;
 
 /**
- * The least that the library needs of a client: enough to write fencing tokens. For a client that the library doesn't know, the application
- * supplies `query`.
+ * Describes how to begin a transaction and send raw SQL with a database client. That is enough to write a lock's fencing token into the
+ * lock table. If the library doesn't know the client, the application supplies `query`.
  */
 export interface DatabaseClient {
   readonly query: RawQuery;

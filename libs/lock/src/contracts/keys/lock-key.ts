@@ -99,7 +99,7 @@ export function printable(key: string, maxLength = 100): string {
 }
 
 /**
- * Refuses what no strategy can lock.
+ * Checks that a text can be used as a lock key, with any strategy.
  *
  * @throws {LockKeyError} the key is no string, empty, longer than 1 024 bytes, or holds control characters or lone surrogates.
  */

@@ -265,9 +265,9 @@ function readTransaction(typed: string, where: string): boolean | string {
 }
 
 /**
- * Refuses options that can't be right.
+ * Validates the options of a lock, such as `waitTime` and `ttl`.
  *
- * @param where - what they were given to, for the message: `StockService.decrease`, or `LockModule.forRoot({ defaults })`.
+ * @param where - what the options were given to, for the message: `StockService.decrease`, or `LockModule.forRoot({ defaults })`.
  * @throws {LockConfigurationError} an option is unknown, out of its range, or contradicts another.
  */
 export function checkLockOptions(

@@ -27,11 +27,12 @@ const DURATIONS = [...LONG_DURATIONS, 'waitTime', 'holdAtLeast', 'ttl', 'retryDe
 const USUAL_MILLISECONDS = [50, 100, 200];
 
 /**
- * Warns of durations without a unit that look like seconds, minutes or hours: 2, 30 or 3600, but not 0, 500 or 30000.
+ * Returns warnings for durations without a unit, which are read as milliseconds, but look like seconds, minutes or hours. For example, 2,
+ * 30 and 3600 get a warning, but 0, 500 and 30000 don't.
  *
  * @param written - the options before parsing, so that `'300ms'` gets no warning
- * @param long - the options that are checked even if they are given as numbers. All others are checked only as text, which usually comes
- *   from the environment. A small number in code may well be meant as milliseconds.
+ * @param long - the options that are checked even if they are numbers. The others are checked only if they are text, as from an environment
+ *   variable, because a small number in code may well be meant as milliseconds.
  */
 export function missingUnitWarnings(
   where: string,

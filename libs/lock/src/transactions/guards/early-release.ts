@@ -20,8 +20,8 @@ import { loadWriteTest, CERTAIN_WRITE, writeOf, type Refusal, type SentStatement
 export function refusalOfEarlyRelease(sent: SentStatement): Refusal {
   const { own } = sent;
   if (own === undefined || own.transaction?.isOpen === false) return undefined;
-  // The transaction's start time shows whether it began before the lock was taken. The async context can't show that, because a locked
-  // method may begin a transaction inside `outsideLocks()`, which hides the lock from the context.
+  // The transaction's start time is compared below with the time at which each lock was taken, to see which came first. The async context
+  // can't show that order: a locked method may begin a transaction inside `outsideLocks()`, which hides the lock.
   const begunAt = own.begunAt ?? own.transaction?.begunAt ?? 0;
   // Tells whether a lock is released too early, before this statement's transaction commits. There are two such cases:
   // - The lock is released as soon as the locked call ends.

@@ -20,9 +20,10 @@ import { WriteTracker, writesOf } from './write-tracker.js';
 
 export function sendUnlessFirstWrite<T>(sent: SentStatement, send: () => Promise<T>): Promise<T> {
   const { own } = sent;
-  // `joined` is the transaction that a locked call has begun with `transaction: true`, if the statement runs in one. It is undefined in a
-  // transaction that the application has begun. A write there is recorded for that transaction, and is added to the locked call's writes
-  // only at the COMMIT.
+  // Decides where a write is recorded, so that the library knows later whether a locked call has written already.
+  // - In the transaction of a call with `transaction: true` (`joined`), the write is recorded for the locked calls at once.
+  // - In a transaction that the application has begun (`own`), `joined` is undefined. The write is recorded for that transaction, and
+  //   passes to the locked calls only at the COMMIT.
   const joined = own !== undefined && sent.joined?.begunBy !== 'lock' ? undefined : sent.joined;
   const calls = callsWithoutWrite(joined);
   const write = calls.length === 0 ? undefined : writeOf(sent);

@@ -33,7 +33,10 @@ export interface SentStatement {
 
 /** Describes a transaction that the application has begun itself, for the checks that decide whether a statement may be sent in it. */
 export interface ApplicationTransaction {
-  /** When the database transaction began, by `performance.now()`. Set if that is before its {@link transaction} object was created. */
+  /**
+   * When the database transaction began, by `performance.now()`. Needed because the library may create its {@link transaction} object only
+   * later. If absent, the time at which that object was created is used.
+   */
   readonly begunAt?: number;
   /**
    * The library's object that tracks this database transaction, and keeps locks held until the commit. The library may create that object

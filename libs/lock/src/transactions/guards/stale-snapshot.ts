@@ -1,14 +1,17 @@
 /**
- * Keeps a locked call from reading outdated rows. A REPEATABLE READ transaction reads from a snapshot. If the snapshot is older than the
- * lock, it lacks the writes of the lock's previous holder.
+ * Keeps a locked call from reading outdated rows. A REPEATABLE READ transaction reads from a snapshot, which its first read takes. If the
+ * snapshot is older than the lock, it lacks the writes of the lock's previous holder.
  *
- * Where it can, the library adds `LOCK IN SHARE MODE` to a read, which then gets the newest rows. That is impossible on PostgreSQL, with
- * Prisma, and through a stored routine or a view with a subquery or `UNION`. Such reads reject, unless the lock table shows that nobody has
- * held the lock since the snapshot.
+ * The library then adds `LOCK IN SHARE MODE` to each read, so that the read gets the newest rows. That doesn't work:
+ * - on PostgreSQL;
+ * - with Prisma;
+ * - through a stored routine, or a view with a subquery or `UNION`.
  *
- * A trigger or function can take the snapshot, too. So with TypeORM, earlier writes and function calls count as reads when a further key is
- * locked. This applies only once the transaction has a lock or a lock's token in the database, which a plain `redisLock()` doesn't put
- * there.
+ * Such a read rejects, unless the lock table shows that nobody has held the lock since the snapshot.
+ *
+ * A write or function call can take the snapshot too, for example through a trigger. With TypeORM, the library assumes that this has
+ * happened when a further key is locked. It does so only if the transaction already has a lock or a fencing token in the database, which
+ * `redisLock()` without `transaction: true` doesn't put there.
  */
 import type { Effects } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
@@ -66,7 +69,11 @@ export class Snapshot {
    */
   private readonly outerCalls = callsAround();
 
-  /** @param showsSql - whether the database client can send a rewritten SQL text, as {@link admit} returns it. Prisma can't. */
+  /**
+   * Begins to track the REPEATABLE READ snapshot of a transaction, to keep locked calls from reading outdated rows.
+   *
+   * @param showsSql - whether the database client can send SQL that {@link admit} has rewritten. Prisma can't.
+   */
   constructor(
     private readonly transaction: Transaction,
     private readonly showsSql: boolean,
@@ -100,9 +107,10 @@ export class Snapshot {
    */
   async compareFence(fence: Fence, fences: FenceTable): Promise<void> {
     if (this.lateKeys?.has(fence.name) !== true) return;
-    // Stop rejecting reads for this lock if no other call has held it since the transaction's snapshot. On MySQL and MariaDB, the lock's
-    // row in the lock table shows that. PostgreSQL needs no check: if that row has changed since the snapshot, the server rejects this
-    // call's write to it.
+    // `lateKeys` are the keys that were locked after the transaction's snapshot. Reads that can't get the newest rows reject for those
+    // keys. Remove this key if no other call has held it since the snapshot:
+    // - On MySQL and MariaDB, the key's row in the lock table shows that.
+    // - On PostgreSQL, no check is needed. If that row has changed since the snapshot, the server rejects this call's write to it.
     const mayRefuse = !this.showsSql || this.unlockableViews.length > 0;
     if (this.isPostgres || (mayRefuse && (await this.hasNewestFence(fence, fences))))
       this.lateKeys.delete(fence.name);
@@ -176,9 +184,9 @@ export class Snapshot {
     for (const { label, holds, options } of holders) {
       const key = holds.find(({ granted }) => this.lateKeys?.has(granted.key))?.granted.key;
       if (key === undefined) continue;
-      // Decides whether the error below advises taking the lock before the transaction begins. That advice doesn't work for a locked call
-      // that has its own transaction. The call's transaction is READ COMMITTED, and the library rejects a REPEATABLE READ transaction
-      // nested in it.
+      // The error below normally suggests taking the lock before the transaction begins. Leave that out if the locked call has its own
+      // transaction. The application's REPEATABLE READ transaction would then be nested in the call's READ COMMITTED one, which the library
+      // rejects.
       const hasOwn = Boolean(options.transaction) || holds.some(({ granted }) => granted.lease.transaction);
       const cure = hasOwn ? '' : ', or take the lock before it begins';
       throw this.transaction.level.refuse(
@@ -260,7 +268,8 @@ async function unlockableViewsOf(transaction: Transaction): Promise<readonly str
     if (query.match(/\bselect /gi)?.length !== 1 || (row['updatable'] === 'NO' && (await isCopied())))
       closed.add(name);
   }
-  // Adds the views over those views. The loop also visits the names that it adds, so it finds views at any depth.
+  // `closed` lists the views and routines through which `LOCK IN SHARE MODE` doesn't get the newest rows. Add every view that uses one of
+  // them. The loop also visits the names that it adds, so it finds views at any depth.
   for (const inner of closed)
     for (const [name, query] of queries) if (usesViewOrRoutine(query, inner)) closed.add(name);
   if (source !== undefined) source.unlockableViews = [...closed];

@@ -1,8 +1,10 @@
 /**
- * Rejects a **stray write**: one that a transactional call sends through its own client, but outside its transaction, so that a rollback
- * would not undo it. Such a write comes from a fork of the client, or from the client itself where only a `tx` joins the transaction.
+ * Rejects a **stray write**: a write of a call with `transaction: true` that misses the call's transaction, so that a rollback would not
+ * undo it. It happens in two ways:
+ * - The method writes through a copy (a fork) of the call's database client.
+ * - The method writes through the client itself, although only queries on `tx` run in the transaction.
  *
- * A write through a second client is allowed, because it is often meant to outlive a rollback, as the write of a log is.
+ * A write through a second, separate client is allowed, because it is often meant to outlive a rollback, as a log entry is.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { currentFrame } from '../../core/call-tree/frames.js';

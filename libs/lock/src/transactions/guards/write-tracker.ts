@@ -2,7 +2,8 @@
  * Records the writes that a locked call, or a transaction of the application, may have stored. After a lock is lost, `lost-lock.ts` rejects
  * a write only if it would be the call's first, so it must know of earlier ones.
  *
- * A write counts unless it was undone for certain. It is recorded as the string that `writeOf` returns for its statement.
+ * A write is treated as stored, unless the library knows that it was undone. Each write is kept as the string that `writeOf` returns for
+ * its statement.
  */
 import { processGlobal } from '../../utils/process-global.js';
 import { statementsOf } from '../../sql/sql-text-analysis.js';
@@ -27,8 +28,10 @@ export class WriteTracker {
   }
 
   /**
-   * Whether a definite write, such as an UPDATE, has been stored, or has been sent in the transaction `joined`. After a lost lock, the
-   * library rejects a write only if it would be the locked call's first. So if this is true, further writes needn't be tracked.
+   * Whether a statement that always writes, such as an UPDATE, has been stored already. If so, further writes needn't be tracked: after a
+   * lost lock, the library rejects a write only if it would be the locked call's first.
+   *
+   * @param joined - an open transaction whose uncommitted writes are included
    */
   hasCertainWrite(joined: Transaction | undefined): boolean {
     return (

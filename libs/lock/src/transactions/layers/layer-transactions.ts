@@ -18,7 +18,8 @@ import { sourceOf } from './layer-observer.js';
 import type { LayerSource } from './layer-source.js';
 
 /**
- * The options of the transactions of a data layer.
+ * The options of `dataLayerTransactions()` and similar factories, such as `mikroOrmTransactions()`. These factories make `transaction:
+ * true` work with an ORM or database client.
  *
  * @publicApi
  */
@@ -55,7 +56,11 @@ export function dataLayerTransactions<Tx extends object>(
   return (nest) => new LayerTransactions(user, waitTime, (name) => sourceOf(checkLayer(layerOf(nest, name))));
 }
 
-/** @throws {LockConfigurationError} an option is unknown, or has a value that can't work. */
+/**
+ * Validates the options of a factory such as `dataLayerTransactions()`, and returns its `waitTime` in milliseconds.
+ *
+ * @throws {LockConfigurationError} an option is unknown, or has a value that can't work.
+ */
 export function waitTimeOf(
   user: DatabaseUser,
   settings: Settings<DataLayerOptions>,
@@ -91,9 +96,11 @@ export class LayerTransactions extends LockTransactions {
   private readonly layers = new Map<string | undefined, FencedLayer>();
 
   /**
+   * Sets up `transaction: true` for the data sources of one application.
+   *
    * @param find - returns the library's state for the named data source, and throws if the application has no such data source
-   * @param lookUp - throws as `find` does, but doesn't patch the ORM. It is absent for a custom data layer, whose data source may be
-   *   missing at startup and work later.
+   * @param lookUp - only checks that the data source exists: it throws as `find` does, but doesn't patch the ORM. It is absent for a custom
+   *   data layer, whose data source may be missing at startup and work later.
    */
   constructor(
     private readonly user: DatabaseUser,
@@ -107,7 +114,8 @@ export class LayerTransactions extends LockTransactions {
       // transaction which the application begins, and a locked call joins later.
       this.layerOf(undefined);
     } catch {
-      // The default data source is missing. A call that wants a transaction there fails with the reason. Other calls don't need it.
+      // The application has no usable default data source. That is ignored here, because only calls that request a transaction on that data
+      // source need it. Such a call gets the error when it runs.
     }
   }
 

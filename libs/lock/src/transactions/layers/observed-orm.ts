@@ -1,6 +1,6 @@
 /**
- * Observes an ORM or client that has no data layer. The library changes none of its queries, but learns when a transaction begins and ends,
- * so that a lock inside the transaction lasts until the commit.
+ * Observes an ORM or database client that isn't set up for `transaction: true` (it has no data layer). The library changes none of its
+ * queries. It only learns when a transaction begins and ends, so that a lock inside the transaction lasts until the commit.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../utils/process-global.js';
@@ -16,8 +16,8 @@ import { ormsWithLayer } from './layer-observer.js';
 import type { ObservedTransaction } from './observed-transaction.js';
 
 /**
- * Asks an ORM which transaction the running code is in. This finds the transactions that the library hasn't seen begin with a callback, as
- * in `db.transaction(callback)`.
+ * Asks an ORM which transaction the running code is in. The library itself tracks the transactions that it sees begin with a callback, as
+ * in `db.transaction(callback)`. This interface finds the others.
  */
 export interface OrmContext {
   /**
@@ -84,10 +84,10 @@ export class ObservedOrm implements AmbientContext {
   }
 
   /**
-   * Returns a function that runs a locked call inside all of this ORM's open transactions around the running code. The call's lock is then
-   * kept until they have all ended, because any of them may get the call's writes.
+   * Returns a function that makes a locked call join this ORM's open transactions around the running code. The call may write in any of
+   * them, so its lock is kept until they have all ended. Returns undefined if there is nothing to do.
    *
-   * An event handler ignores the transactions of the code that has emitted the event, unless the event contains one of them.
+   * An event handler doesn't join the transactions of the code that has emitted the event, unless the event contains one of them.
    */
   place(args: readonly unknown[], call?: PlacedCall): Placement | undefined {
     if (this.hasLayer) return undefined;

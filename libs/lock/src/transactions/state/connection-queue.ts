@@ -114,10 +114,12 @@ export class ConnectionQueue {
   private timer: NodeJS.Timeout | undefined;
 
   /**
-   * @param onChange - called when a request has ended
+   * Creates the queue for the connection of one transaction.
+   *
+   * @param onChange - called when a request, such as a query, has ended
    * @param onStuck - called when savepoints wait for each other's end
-   * @param onSecondManual - called when a savepoint without a callback, as from `startTransaction()`, has timed out waiting for the end of
-   *   another such savepoint, and begins inside the other
+   * @param onSecondManual - called when one savepoint begins inside another after waiting in vain for its end, and both have no callback,
+   *   as with `startTransaction()`
    */
   constructor(
     private readonly onChange: () => void,
@@ -293,8 +295,10 @@ export class ConnectionQueue {
   }
 
   /**
-   * Finds the open savepoints whose uncommitted writes this read could see. Savepoints of the reading code itself are left out. With `all`,
-   * the result has every open savepoint of other code, even one without writes.
+   * Finds the open savepoints of other code whose uncommitted writes this read could see. The savepoints that the reading code is in are
+   * left out.
+   *
+   * @param all - also lists the savepoints of other code that have written nothing which the read could see
    */
   private savepointsSeenBy(
     { level: reader, statement = '', frame }: ConnectionRequest,

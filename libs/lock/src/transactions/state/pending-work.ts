@@ -9,18 +9,18 @@ import type { Level } from './transaction-level.js';
 export type PendingItem = Pick<CallNode, 'label' | 'isDone' | 'commitsWithSender'>;
 
 /**
- * Limits how often a commit's timeout may restart.
+ * Keeps an endless loop of nested locked calls from delaying a commit, and so holding the lock, for ever.
  *
- * A commit waits for nested locked calls that nobody awaits, such as event listeners. Its timeout restarts whenever one of them ends,
- * because a listener may make several calls in a row. With 3 calls running in parallel, 3 times this many restarts are allowed. Without a
- * limit, an endless loop of calls would hold the lock for ever.
+ * A commit waits for nested calls that nobody awaits, such as those of event listeners. Its timeout restarts whenever a call ends, because
+ * a listener may make several calls in a row. This many restarts are allowed for each call that runs in parallel: 30 for 3 calls.
  */
 const MAX_RESTARTS_PER_CALL = 10;
 
 /**
- * For how long a commit counts the nested locked calls that it waits for, such as un-awaited event listeners. The more of them run in
- * parallel, the more often the commit's timeout may restart. A single count at the start of the wait would miss a listener that reads a row
- * before it makes its locked call.
+ * A commit waits for nested locked calls that nobody awaits, and allows them more time the more of them run in parallel. This is for how
+ * long, from the start of that wait, new calls can still raise the number of parallel calls.
+ *
+ * Counting only once, at the start, would miss an event listener that reads a row before it makes its locked call.
  */
 const MAX_COUNTING_MS = 10_000;
 
@@ -36,7 +36,7 @@ export class PendingWork {
     | { readonly since: number; progressAt: number; mostCalls: number; restarts: number }
     | undefined;
 
-  /** @param onEnd - called when a pending call or operation has ended */
+  /** Creates an empty list of the work that a commit must wait for. `onEnd` is called whenever a piece of that work ends. */
   constructor(private readonly onEnd: () => void) {}
 
   get isEmpty(): boolean {

@@ -40,15 +40,15 @@ export interface PoolProbe {
 }
 
 /**
- * Detects and explains the two ways in which locks use up a connection pool:
+ * Detects when locks use up a connection pool, and explains the cause. That can happen in two ways:
  *
- * - Open transactions wait for a lock, and each keeps its connection. Once they have all connections, the lock's holder gets none for its
- *   queries, and never releases the lock.
- * - Calls with `transaction: true` have all connections, and each call awaits work that needs a second connection.
+ * - Transactions that wait for a lock occupy all connections. The lock's holder gets none for its queries, and so never finishes.
+ * - Calls with `transaction: true` occupy all connections, and each call awaits work that needs a second connection.
  *
- * If that work comes from a hook after the commit or rollback, the call can give up its connection. This is the last resort, because the
- * hook then loses the tenant that was set on that connection. Whether a pool is really stuck can't be seen from its connections, so this
- * class watches whether the pool's queue moves.
+ * Busy connections don't prove that the pool is stuck, so this class watches whether the pool's queue moves.
+ *
+ * A call can give up its connection if only a hook after its commit or rollback is waiting. That is the last resort, because the hook loses
+ * the tenant that was set on the connection.
  */
 export class PoolMonitor {
   probe: PoolProbe | undefined;
@@ -223,19 +223,20 @@ const CLS_CLIENT_ADVICE =
 const CHECK_INTERVAL_MS = 100;
 
 /**
- * A time limit for breaking a deadlock on the connection pool. After its commit or rollback, a locked call keeps its connection while the
- * application's hooks run, and a hook may need a second one. If the pool is stuck for this long, such calls close their own connections.
+ * How long a stuck connection pool is tolerated before locked calls close their connections to make room. It concerns calls that have
+ * committed or rolled back, but keep their connection while an application's hook waits for a second one.
  *
- * This short limit applies if those calls have most of the pool. A burst of calls gets stuck several times, and must still finish within
- * the default `waitTime` of 5 s.
+ * This limit applies if such calls occupy more than half of the pool. It is short, because a burst of calls gets stuck several times, and
+ * must still finish within the default `waitTime` of 5 s.
  */
 const STANDSTILL_OF_HOOKS_MS = 1_000;
 
 /**
- * A time limit for breaking a deadlock on the connection pool. After its commit or rollback, a locked call keeps its connection while the
- * application's hooks run, and a hook may need a second one. If the pool is stuck for this long, such calls close their own connections.
+ * How long a stuck connection pool is tolerated before locked calls close their connections to make room. It concerns calls that have
+ * committed or rolled back, but keep their connection while an application's hook waits for a second one.
  *
- * This longer limit applies if other code has most of the pool, because that code may only be slow.
+ * This limit applies if such calls occupy at most half of the pool. It is the longer of two limits, because the code that has the other
+ * connections may only be slow.
  */
 const STANDSTILL_MS = 3_000;
 

@@ -57,7 +57,10 @@ interface RawLevel {
   isUndone?: boolean;
 }
 
-/** Follows the savepoint statements of one transaction, to know which of the application's SQL savepoints were rolled back. */
+/**
+ * Tracks the savepoints that the application begins with its own SQL in one transaction, as in `query('SAVEPOINT mine')`. It tells which of
+ * them were rolled back, so that `afterCommit()` can drop the work that was registered inside them.
+ */
 export class RawLevels {
   private newest: RawLevel | undefined;
 

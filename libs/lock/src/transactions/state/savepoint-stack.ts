@@ -17,7 +17,7 @@ export const UNAWAITED_ADVICE =
   'An await is probably missing. Await that work before the method returns, or start it after the commit, with ' +
   'afterCommit(() => …). If it must also run after a rollback, start it in outsideLocks(() => …)';
 
-/** The members of `Transaction` that {@link SavepointStack} uses to begin and end savepoints, and to report their errors. */
+/** The transaction that the savepoints belong to. This interface lists only the members of `Transaction` that this file uses. */
 interface Owner {
   readonly link: Link;
   /** What messages call the transaction. */
@@ -138,7 +138,10 @@ export class SavepointStack {
     );
   }
 
-  /** Called when the commit has timed out waiting for the newest savepoint, and that savepoint has only read. */
+  /**
+   * Warns that a locked method has left a savepoint open. Called when the commit has timed out waiting for that savepoint, and rolls it
+   * back because no write was seen in it.
+   */
   warnOfOpenSavepoint(): void {
     const { link, wording } = this.owner;
     const { call, isManual } = this.queue.top;

@@ -61,8 +61,8 @@ export function savepointByClient(
   return new Promise((opened, failed) => {
     const callback = (): Promise<unknown> =>
       new Promise((resolve, reject) => {
-        // The client may keep its transaction or a trace in the async context of the callback, so the savepoint's work runs in that
-        // context.
+        // Saves the async context of the client's callback, so that `enter` can run the savepoint's work in it. The database client may
+        // keep its transaction or a trace in that context.
         const context = new AsyncResource('Savepoint');
         let rollback: { readonly error: unknown } | undefined;
         opened({

@@ -100,14 +100,16 @@ export function isSocketErrorOfPostgresJs(error: unknown): boolean {
 /**
  * Whether `pg` has stopped waiting for a statement because of its `query_timeout`.
  *
- * The statement may still run in the server. A ROLLBACK that waits behind it can then time out too, and `pg` never sends that ROLLBACK. The
- * connection returns to the pool with its transaction open, and the next request would commit the failed work. So the library closes such a
- * connection. It doesn't do so in these cases:
- * - in a transaction without a lock;
- * - with TypeORM, on a query runner that the lock can't see, that is released before its ROLLBACK, or after `query('BEGIN')`;
- * - with nestjs-cls, in a transaction that is begun on the client itself, or with the option `query`;
- * - with Prisma, if the application wraps `PrismaPg` or its adapter;
- * - with Kysely and MikroORM 7, where the package `kysely` closes the connection itself (from 0.28.19 and 0.29.8 on).
+ * Such a timeout is dangerous, because the statement may still run in the server. The ROLLBACK behind it can then time out too, and is
+ * never sent. The connection would return to the pool with its transaction open, and the next request would commit the failed work.
+ *
+ * So the library closes such a connection, except in these cases:
+ * - The transaction has no lock.
+ * - TypeORM: the lock can't see the query runner, or the runner is released before its ROLLBACK.
+ * - TypeORM: the transaction was begun with `query('BEGIN')`.
+ * - nestjs-cls: the transaction was begun on the client itself, or the option `query` is set.
+ * - Prisma: the application wraps `PrismaPg` or its adapter.
+ * - Kysely and MikroORM 7: the package `kysely` closes the connection itself (from 0.28.19 and 0.29.8 on).
  *
  * With Knex, a query that waits for the pool can fail when another call's BEGIN or ROLLBACK times out.
  */

@@ -49,8 +49,8 @@ import type { Link } from './transaction-link.js';
 const nextImmediate = setImmediate;
 
 /**
- * The members of `Transaction` that {@link Ending} uses to commit or roll back. The `Transaction` keeps the state, and tracks the
- * unfinished work.
+ * The transaction that is being committed or rolled back. It keeps the state and tracks the unfinished work. This interface lists only the
+ * members of `Transaction` that this file uses.
  */
 interface Owner {
   readonly link: Link;
@@ -114,11 +114,11 @@ export class Ending {
   }
 
   /**
-   * Whether a read must reject, because the server has ended the transaction while the transaction's code still runs. Outside the
-   * transaction, the read would miss the rows that this code has written.
+   * Whether a read must reject, because the database has ended the transaction while the transaction's code still runs. The read would run
+   * outside the transaction, and miss the rows that this code has written.
    *
-   * One exception: after MySQL or MariaDB has rolled back for a failed statement, as in a deadlock, the server itself would run a later
-   * read. So the library lets that read run, too.
+   * One exception: MySQL or MariaDB has rolled back because a statement failed, as in a deadlock. Those servers accept later reads, so the
+   * library allows them too.
    */
   refusesReads(level: Level): boolean {
     const { link, root, failure } = this.transaction;
@@ -187,8 +187,8 @@ export class Ending {
     const { transaction } = this;
     // Rejects the COMMIT of a transaction that is marked as rolled back.
     //
-    // One exception: PostgreSQL has aborted a transaction that contains no call with `transaction: true`. `failCheck` has then set the mark
-    // without sending a ROLLBACK. That COMMIT is still sent, as it would be without the library.
+    // One exception: `failCheck` has set that mark without a ROLLBACK, because PostgreSQL has aborted the transaction after a failed query.
+    // It does so only if no call with `transaction: true` is involved. The COMMIT is then still sent, as it would be without the library.
     if (transaction.root.isUndone && (this.preparing === undefined || this.hasRolledBack))
       return Promise.reject(this.explain(transaction.failure ?? transaction.refusal()));
     return (this.preparing ??= this.sealAndCheck());
@@ -384,8 +384,10 @@ export class Ending {
   }
 
   /**
-   * Adds "rolled back" to the message of a `LockLostError`, if the library knows that nothing was stored. This is only for a transaction
-   * that the application has begun. A locked call may begin several transactions, so `TransactionsOfCall.explain` checks them together.
+   * Adds "rolled back" to the message of a `LockLostError`, if the library knows that nothing was stored.
+   *
+   * This handles only transactions that the application has begun. For those of a locked call, `TransactionsOfCall.explain` does it,
+   * because one call may have several transactions that must be checked together.
    */
   private explain(error: unknown): unknown {
     const { link } = this.transaction;

@@ -49,11 +49,12 @@ export class Level implements TreeNode {
   readonly ended = new Latch<boolean>();
   state: 'open' | 'kept' | 'undone' = 'open';
   /**
-   * Whether the library ignores this transaction, because the application has begun and ended it without any lock. A query that its code
-   * sends later then runs as if outside any transaction, even after a rollback.
+   * Whether the library ignores this transaction, because the application has begun and ended it without any lock. If its code sends
+   * another query, that query runs as if outside any transaction, even after a rollback.
    *
-   * The flag stays false if such late writes must reject: after a savepoint was rolled back from outside ({@link isOrphan}), or after the
-   * library's queue has delayed a query past the rollback ({@link wasDelayed}).
+   * The flag stays false in two cases, in which further writes must reject:
+   * - A savepoint was rolled back while its code was still running ({@link isOrphan}).
+   * - The transaction was rolled back, and the library's queue had delayed one of its queries ({@link wasDelayed}).
    */
   isForgotten = false;
   /**
@@ -116,6 +117,8 @@ export class Level implements TreeNode {
   private reads: Map<Level, Set<string>> | undefined;
 
   /**
+   * Creates the state of a savepoint, or of the transaction itself if there is no `parent`.
+   *
    * @param isManual - whether the savepoint was begun without a callback, as by `startTransaction()`. The async context then can't show
    *   which code runs inside the savepoint.
    */
@@ -140,8 +143,8 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether the code in this transaction or savepoint still runs after its rollback, because of the library. That code's later writes must
-   * reject. There are two causes:
+   * Whether the library has let the code of this transaction or savepoint run on after a rollback. That code's later writes must reject, or
+   * only a part of its work would be stored. There are two causes:
    * - The savepoint was rolled back from outside, and its code doesn't know ({@link isOrphan}).
    * - The library's queue has delayed queries that would otherwise have run before the rollback.
    */
@@ -190,13 +193,13 @@ export class Level implements TreeNode {
   }
 
   /**
-   * The SELECTs that must be checked for hidden writes when this savepoint is rolled back. `SELECT create_order()` may write, and undoing
-   * that write can harm code outside the savepoint in two ways:
-   * - Outside code has sent the SELECT, and loses its write.
-   * - The savepoint's code has sent the SELECT, and outside code has read what it wrote.
+   * The SELECTs that may have written through a function, as `SELECT create_order()` does, and whose rollback could harm code outside this
+   * savepoint. They are checked when the savepoint is rolled back. There are two kinds:
+   * - A SELECT of outside code that ran inside this savepoint. That code would lose its write.
+   * - A SELECT of the savepoint's own code. Outside code may have read what it wrote.
    *
-   * The second harm goes unnoticed in a savepoint without a callback, as from `startTransaction()`, because the library can't tell which
-   * code belongs to it.
+   * The second kind is left out for a savepoint without a callback, as from `startTransaction()`. The library can't tell which code belongs
+   * to such a savepoint.
    */
   get possiblyWritingReads(): readonly string[] {
     const all = [...(this.reads ?? [])];
@@ -207,10 +210,10 @@ export class Level implements TreeNode {
   }
 
   /**
-   * Whether rolling back this savepoint would undo work that outside code has done inside it. That code would go on as if its work had
-   * succeeded.
+   * Whether rolling back this savepoint would undo queries that code outside the savepoint has sent while it was open, or rows that such
+   * code has read. That code would go on as if its work had succeeded.
    *
-   * Not all such work is detected in a savepoint without a callback. For example, the rollback of Kysely's `savepoint()` undoes every query
+   * This can miss such queries if the savepoint has no callback. For example, the rollback of Kysely's `savepoint()` undoes every query
    * since the savepoint, whichever part of the method has sent it.
    */
   get harmsOthers(): boolean {
@@ -264,7 +267,7 @@ export class Level implements TreeNode {
     this.mergeIntoEnclosing();
   }
 
-  /** Called when the savepoint's rollback begins. */
+  /** Marks the savepoint as rolled back. Called as soon as its rollback begins. */
   undo(): void {
     this.state = 'undone';
     if (this.rows !== 'none') this.parent?.noteRows('undone');

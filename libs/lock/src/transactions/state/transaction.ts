@@ -58,8 +58,8 @@ const nextImmediate = setImmediate;
 const DONE = Promise.resolve();
 
 /**
- * Some work can't run inside a transaction, and waits for the transaction's end. The wait is limited to this time, because the
- * transaction's code may itself be awaiting that work.
+ * How long work waits for a transaction to end, if the work can't safely run while that transaction is open. An example is a locked call
+ * that would read outdated rows in it. The wait must be limited, because the transaction's code may itself be awaiting that work.
  */
 const MAX_END_WAIT_MS = 1_000;
 
@@ -219,7 +219,7 @@ export class Transaction implements TransactionScope {
     return this.link.isOfTest === true;
   }
 
-  /** In a transaction that the application has begun, this is false until a call inside the transaction requests a lock. */
+  /** Whether a call has requested a lock in this transaction. A transaction that the application has begun starts without one. */
   get hasLocks(): boolean {
     return this.firstKey !== undefined;
   }
@@ -479,9 +479,9 @@ export class Transaction implements TransactionScope {
     late: () => Promise<T>,
   ): Promise<T> {
     const { purpose, level, frame } = request;
-    // `mayBeLate` lets a request run after a rollback if no lock is involved, as it would without the library. That applies to any query,
-    // and to a new savepoint that is requested after the rollback. A savepoint that was requested before the rollback belongs to the failed
-    // work, so this is decided before the wait for the connection.
+    // Decides whether this request may still run after a rollback if no lock is involved, as it would without the library. Any query may. A
+    // new savepoint may only if it is requested after the rollback, because an earlier request belongs to the failed work. That is why this
+    // is decided now, before the wait for the connection.
     const mayBeLate = isQuery(purpose) || (level.isUndone && purpose !== 'release');
     if (this.admits(request, mayBeLate)) {
       if (purpose !== 'first') this.waitForRunningCalls(purpose === 'write');
@@ -754,9 +754,9 @@ export class Transaction implements TransactionScope {
   }
 
   async outcomeOf(node: TreeNode, call: CallNode | undefined): Promise<Outcome> {
-    // Collects the open savepoints that the locked call has begun without a callback, as by `startTransaction()`. The library can't tell
-    // whether the running code belongs to one of them. So if one is rolled back, it is unknown whether that code's writes were stored, and
-    // the result is a `doubt`.
+    // This method finds out whether the calling code's writes end up stored. First it collects the open savepoints that the locked call has
+    // begun without a callback, as by `startTransaction()`. The library can't tell whether the calling code is inside one of those. So the
+    // rollback of such a savepoint leaves the answer unknown (`doubt`).
     const manual = this.queue.savepoints.filter((level) => level.isManual && level.call === call);
     const own = isLevel(node) ? node : this.root;
     const levels = [own, this.root, ...manual];
@@ -764,9 +764,9 @@ export class Transaction implements TransactionScope {
     const [isKept, isCommitted, ...areManualKept] = await Promise.all(
       levels.map(({ ended }) => ended.promise),
     );
-    // The code's writes are gone if its savepoint or the transaction was rolled back. They are also gone if its savepoint was released, and
-    // an outer savepoint was then rolled back. `own.isUndone` detects that even for a savepoint of MikroORM, which the library's async
-    // context doesn't show.
+    // The calling code's writes are gone if the transaction, or a savepoint around that code, was rolled back. `own.isUndone` covers an
+    // outer savepoint that was rolled back after the code's own savepoint was released. It does so even for MikroORM's savepoints, which
+    // the library's async context doesn't show.
     if (!isKept || !isCommitted || own.isUndone || isRawUndone?.() === true) return 'undone';
     if (!areManualKept.includes(false)) return 'stored';
     const { wording } = this;
@@ -840,8 +840,8 @@ export class Transaction implements TransactionScope {
         hasUnfinishedWork || queue.hasWaitingWork ? Math.max(ttl, MAX_SETTLE_MS) : MAX_QUERY_LOOP_MS;
       const left = (this.pendingWork?.lastProgress() ?? settlingSince) + limit - performance.now();
       if (left <= 0) this.failForListener();
-      // The commit stops waiting at the timeout, or when no work is left. If no lock is involved, it doesn't wait here for a query that is
-      // already running. The COMMIT is simply sent after that query.
+      // Decides whether the commit can stop waiting for un-awaited work. It can at the timeout, or when no work is left. If no lock is
+      // involved, a query that is already running doesn't keep this loop going. The COMMIT is simply sent after that query.
       this.isSettled =
         left <= 0 || !(hasUnfinishedWork || (this.isUnderLock ? queue.isBusy : queue.hasWaitingWork));
       if (!this.isSettled) await this.nextChange(left);

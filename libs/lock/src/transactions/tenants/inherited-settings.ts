@@ -84,20 +84,24 @@ export async function refusalOfInherited(level: Level, context: Context): Promis
         continue;
       }
       const mayBypass = isOn(entry.value) || catalog.singlesOut(name, entry.value ?? '');
-      // This savepoint has inherited the session setting `name` from the code around it. `choosers` are the savepoint's own changes, such
-      // as a new tenant, that are unsafe in combination with `name`.
+      // This savepoint has inherited the session setting `name` from the code around it. `choosers` collects the savepoint's own changes,
+      // such as a new tenant, that are unsafe together with `name`.
       //
-      // If `name` may bypass row-level security, every change is unsafe. Otherwise some code may rely on an inherited user or tenant: a
-      // nested locked call, and code that only sets a role or turns an on/off setting on.
+      // If `name` may bypass row-level security, every change is unsafe. Otherwise `name` may be a user or tenant that the savepoint relies
+      // on, so these changes are allowed:
+      // - a change of a built-in setting, such as the role;
+      // - if a hook has set `name`: any change that doesn't come from a hook;
+      // - if no hook has set `name`: a change by a nested locked call, or one that turns an on/off setting on.
       const choosers = changed.filter(
         ([chosenName, { isOfHook, value }]) =>
           mayBypass ||
           (chosenName.includes('.') && (entry.isOfHook ? isOfHook : !isDoubtful && !isOn(value))),
       );
-      // Decides whether the query of this nested transaction rejects. Normally it rejects only if the nested transaction has changed the
-      // tenant. The rule is stricter if the locked method has made a setting that bypasses row-level security. Without the lock, the nested
-      // transaction would have had its own connection, without that setting. So its query rejects even if it has set the same tenant as the
-      // method.
+      // Looks for a setting of this nested transaction, such as its tenant, that is unsafe together with the inherited setting `name`. If
+      // there is one, the query rejects.
+      //
+      // Normally only changed values matter (`choosers`). But the locked method may have set `name` to bypass row-level security. Then a
+      // repeated value matters too (`own`): on a connection of its own, the nested transaction would not have had that bypass.
       const isOfMethod = !entry.isOfHook || isLocal(name, entry);
       const [chooser] = mayBypass && !isDoubtful && isOfMethod ? own : choosers;
       if (chooser !== undefined) return inheritedSetting(chooser[0], name);

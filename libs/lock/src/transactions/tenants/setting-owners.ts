@@ -50,8 +50,10 @@ export function runAsStartHook<T>(level: Level, hook: () => T): T {
 }
 
 /**
- * Code in a nested transaction may use the outer `tx`, and must then get the outer session settings, such as the tenant. A marker in the
- * async context records whose settings apply. This returns that marker, or undefined if the running code uses its own settings.
+ * Finds out whether the running code must use the session settings, such as the tenant, of a specific transaction or savepoint. For
+ * example, code in a nested transaction may query through the outer `tx`, and must then get the outer tenant.
+ *
+ * @returns the marker in the async context that names this transaction or savepoint, or undefined if there is no such marker.
  */
 export function settingsOwnerAround(): Owner | undefined {
   let found: Owner | undefined;

@@ -79,7 +79,8 @@ export class StartHookReplay {
     const { level } = this.link.transaction;
     // A hook such as `onBegin` normally runs again for a nested locked call, which may have another tenant. It doesn't in two cases:
     // - The hook's first run has written rows, which would be written twice.
-    // - The call is made directly in a transaction that the application has begun. It keeps that tenant, as it would without the lock.
+    // - The call is made directly in a transaction that the application has begun. The call then keeps that transaction's tenant, as it
+    //   would without the lock.
     return this.hasWritten || level.parent?.call === undefined ? undefined : this.runIn(level, hook);
   }
 
@@ -149,9 +150,11 @@ export class StartHookReplay {
     await values.loadValues(level, tenants);
     const isNew = tenants.some((name) => {
       const [entry, before] = [own.get(name) ?? {}, lastHookEntry(around.get(name))];
-      // The hook's second run has chosen a new tenant if this value differs from that of its first run. An empty value is ignored, because
-      // it usually means that a callback has lost its async context. But emptying an on/off setting such as `app.bypass` turns it off, so
-      // that is a real change.
+      // A hook such as `onBegin` has run a second time, for a nested call. It has chosen a new tenant if this value differs from the first
+      // run's.
+      //
+      // An empty value is ignored, because it usually means that a callback has lost its async context. The exception is an on/off setting
+      // that was on, such as `app.bypass`: emptying it turns it off.
       return !hasSameValue(entry, before) && (Boolean(own.get(name)?.value) || isOn(before?.value));
     });
     if (!isNew) own.clear();
