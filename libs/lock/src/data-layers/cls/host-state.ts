@@ -10,8 +10,8 @@ import type { Transaction } from '../../transactions/state/transaction.js';
 import { adapterOf, type TransactionHost } from './private-members.js';
 
 /**
- * What the patches of a `TransactionHost` need from TypeORM's data layer. If the host has the adapter for TypeORM, that data layer manages
- * the host's transactions.
+ * The library's TypeORM integration, as the patches of a `TransactionHost` see it. If the host has the adapter for TypeORM, that
+ * integration tracks the host's transactions, so the patches ask it which transaction a `tx` belongs to.
  */
 export interface HostOwner {
   /** Returns the value that `txHost.tx` has outside a transaction. */

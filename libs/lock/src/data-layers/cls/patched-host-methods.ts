@@ -47,12 +47,14 @@ export function runFenceable(
 }
 
 /**
- * Runs a transaction of a `TransactionHost` that `clsTransactions()` doesn't use. The library only records when the transaction begins and
- * ends, so that a lock taken inside can last until the commit.
+ * Runs a transaction of a `TransactionHost` that `clsTransactions()` doesn't use. The library records when the transaction begins and ends,
+ * so that a lock taken inside can last until the commit.
  *
- * This must work with any adapter. Some run the callback again after a conflict, and some need a synchronous callback to stay synchronous.
+ * This must work with any ORM adapter. Some adapters run the callback again after a conflict, and some need a synchronous callback to stay
+ * synchronous.
  *
- * @param claim - keeps the transaction from being tracked twice, here and by the patches of the database client: see `claimNextTransaction`
+ * @param claim - the library's patches of the database client may see this transaction too. This function takes over their record of it, so
+ *   that the transaction isn't tracked twice.
  */
 export function runObserved(
   record: HostRecord,

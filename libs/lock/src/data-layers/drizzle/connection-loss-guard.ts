@@ -118,11 +118,13 @@ function guardHandOver(client: PgClient): void {
 }
 
 /**
- * Begins a transaction on postgres.js, and keeps that driver from crashing if the connection closes meanwhile. The driver sends a ROLLBACK
- * when the callback ends, and crashes if the connection is closed by then. So in that case, the callback is made to hang. The caller still
- * gets an error, because the driver rejects as soon as the connection closes.
+ * Begins a transaction on postgres.js, and keeps that driver from crashing if the connection closes meanwhile.
  *
- * Only the library's read-only transactions rely on this. The class `Ending` protects the others in the same way.
+ * When the transaction's callback ends, the driver sends a ROLLBACK, and crashes if the connection is closed by then. So after the
+ * connection has closed, this never lets the callback end. The caller still gets an error, because the driver rejects as soon as the
+ * connection closes.
+ *
+ * Only the library's read-only transactions rely on this function. Its other transactions get the same protection from the class `Ending`.
  */
 function beginOnPostgresJs<T>(begin: Begin, work: Work<T>, config?: Config): Promise<T> {
   let isClosed = false;

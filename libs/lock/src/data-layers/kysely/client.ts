@@ -84,11 +84,11 @@ export interface Kysely extends Record<keyof typeof COMMANDS, Command> {
 export interface QueryInterceptor {
   readonly purpose: 'watch' | 'gate';
   query(send: (query: object) => Promise<unknown>, query: Query, by: Executor, more: unknown[]): unknown;
-  /** Gets the SQL of a streamed query, and returns the SQL to send. */
+  /** Is called before a streamed query starts, with the query's SQL. Returns the SQL that is really sent. */
   admit(sql: string): string | Promise<string>;
   /** Intercepts a commit, a rollback or a savepoint statement ({@link COMMANDS}). Kysely sends these without its executor. */
   command(statement: string, send: () => Promise<Kysely | undefined>): Promise<unknown>;
-  /** Called before `startTransaction()` on the `tx`, which would send a BEGIN on the same connection. */
+  /** Is called if code calls `startTransaction()` on an open transaction, which would send a second BEGIN. It may throw to prevent that. */
   beforeBegin?(): void;
 }
 

@@ -104,10 +104,11 @@ function watchTransactions(client: Kysely): void {
     wrapMethod(ofBuilders, 'execute', (begin, args, self) =>
       transactions.run(begin, args, (tx: object) => trackKysely(tx, levels.get(self))),
     );
-    // Also tracks transactions from `startTransaction()`, which have no callback. Unlike the others, they don't keep a lock until their
-    // commit.
-    // This patch is on a class, so it also sees the Kysely client inside MikroORM. `watchedAdapters` filters that client out, because the
-    // patches for MikroORM track its transactions.
+    // Also tracks transactions from `startTransaction()`, which have no callback. A lock taken during such a transaction is not kept until
+    // its commit.
+    //
+    // The patch is on a class, so it also runs for the Kysely client inside MikroORM. The check of `watchedAdapters` skips that client,
+    // because the library's patches for MikroORM track its transactions.
     const manual = methods.startTransaction?.call(client);
     wrapMethod(Object.getPrototypeOf(manual ?? {}) as object, 'execute', async (begin, args) => {
       const tx = (await begin(...args)) as Kysely;

@@ -63,8 +63,9 @@ export function routeKnexTx(
 /**
  * Returns the `tx` of a savepoint, with a `commit()` and a `rollback()` that end the savepoint through the library.
  *
- * After a `rollback()`, both methods are replaced again, because MikroORM still calls `commit()`. As in plain Knex, that `commit()` rejects
- * only if `rollback()` was given an error. Under a lock, a second `rollback()` does nothing.
+ * MikroORM may still call `commit()` after a `rollback()`, so `rollback()` replaces both methods again:
+ * - A later `commit()` rejects only if `rollback()` was given an error, as in plain Knex.
+ * - A second `rollback()` does nothing, if the transaction is under a lock.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Knex>): KnexTx {
   return endWith(tx, keep, (error) => {

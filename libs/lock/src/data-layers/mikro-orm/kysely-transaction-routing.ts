@@ -84,7 +84,10 @@ async function nest(
 
 /**
  * Returns the `tx` of a savepoint, with a `releaseSavepoint(name)` and a `rollbackToSavepoint(name)` that end the savepoint through the
- * library. `name` may also be that of an enclosing savepoint. Then this savepoint is ended first, and the command is passed on to `outer`.
+ * library.
+ *
+ * If `name` belongs to an enclosing savepoint, both methods first end this savepoint. They then pass the command on to `outer`, the `tx` in
+ * which this savepoint was made.
  */
 function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, savepoint: Savepoint): Kysely {
   const { releaseSavepoint, rollbackToSavepoint } = tx;
@@ -102,9 +105,9 @@ function handleOf({ tx, keep, undo }: OpenSavepoint<Kysely>, outer: Kysely, save
     async (name) => {
       await (isLeftToKysely() ? rollbackToSavepoint(savepoint.sentName).execute() : undo());
       isRolledBack = true;
-      // Outside a lock, the application must learn if ROLLBACK TO SAVEPOINT fails. So the statement is awaited here, and is sent if that
-      // hasn't happened yet. It fails if a deadlock or a raw ROLLBACK has ended the whole transaction. Without that error, MikroORM would
-      // go on and report a successful commit.
+      // Outside a lock, the application must learn if ROLLBACK TO SAVEPOINT fails, as it does once a deadlock or a raw ROLLBACK has ended
+      // the whole transaction. Without that error, MikroORM would go on and report a successful commit. So this awaits the statement's
+      // response, and first sends the statement if nothing has sent it yet.
       if (isLeftToKysely()) await (savepoint.rollback ??= rollbackToSavepoint(savepoint.sentName).execute());
       if (name !== savepoint.name) await outer.rollbackToSavepoint(name).execute();
     },

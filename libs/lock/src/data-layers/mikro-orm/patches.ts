@@ -1,20 +1,20 @@
 /**
- * Everything that `mikroOrmTransactions()` changes in MikroORM, beyond what `watch.ts` does without it. A patch is never removed.
+ * Lists the patches that `mikroOrmTransactions()` applies to MikroORM, in addition to those of `watch.ts`. A patch is never removed.
  *
- * | where                                    | what                                | file                                |
- * | ---------------------------------------- | ----------------------------------- | ----------------------------------- |
- * | the ORM's connection and result cache    | `begin`; `get` and `set`            | `mikro-orm-layer.ts`                |
- * | the handle of each transaction           | the methods that send queries       | `knex-transaction-routing.ts`, `kysely-transaction-routing.ts`  |
- * | the entities that a call's caller has    | properties, collections and `Ref`s  | `entities/property-use-tracker.ts`             |
- * | the loader of a call's entity manager    | `populate`                          | `entities/refresh/per-call-collections.ts` |
- * | MikroORM's classes                       | the methods that load a relation    | below                               |
- * | the class `UnitOfWork`                   | `lock` and `commit`                 | below                               |
+ * Patches in this file, on MikroORM's classes:
+ * - The methods that load a relation record their condition, because no event and no collection shows it. A locked call needs the condition
+ *   to reload the relation (`entities/refresh/load-recorder.ts`). These wrappers change no argument and no result, and send no query.
+ * - `lock` and `commit` of `UnitOfWork` record version checks and running flushes.
  *
- * `begin` shows which isolation level a transaction requests, and the cache is bypassed inside locks. The accessors show which changes a
- * locked method makes, so that a rollback undoes only those. `populate` lets a method and its caller use different `populateWhere` filters.
- *
- * No event and no collection tells with which condition a relation was loaded. So the wrappers of loads record the condition
- * (`entities/refresh/load-recorder.ts`). They change no argument and no result, and send no query.
+ * Patches in other files:
+ * - The connection's `begin` checks which isolation level a transaction requests (`mikro-orm-layer.ts`).
+ * - `get` and `set` of the result cache bypass that cache inside locks (`mikro-orm-layer.ts`).
+ * - The methods that send a transaction's queries let the library delay or reject those queries (`knex-transaction-routing.ts` and
+ *   `kysely-transaction-routing.ts`).
+ * - Entities that were loaded before a locked call report changes to their properties, collections and `Ref`s. So the call's rollback can
+ *   undo only its own changes (`entities/property-use-tracker.ts`).
+ * - `populate` of a locked method's entity loader lets the method use another `populateWhere` than the code that calls it
+ *   (`entities/refresh/per-call-collections.ts`).
  */
 import {
   Collection,
@@ -54,8 +54,8 @@ export function watchLoads(em: EntityManager): void {
     options?.store === true ? recordCollectionLoad(collection, options as never) : undefined,
   );
   /**
-   * Records the options of `em.refresh()` for the entity. MikroORM loads other objects and copies from them, so the other patches miss the
-   * entity.
+   * Records the options of `em.refresh()`, so that a locked call can reload the entity's relations in the same way. The other patches miss
+   * this load, because MikroORM loads a separate instance of the entity, and copies the values from it.
    */
   listen(EntityManager.prototype, 'refresh', (_em, entity, options) => recordRefresh(entity, options));
   /**

@@ -86,7 +86,7 @@ export const schemaOf = (entity: object): string | undefined =>
 export const hasFixedSchema = ({ schema }: Pick<EntityMetadata, 'schema'>): boolean =>
   (schema ?? '*') !== '*';
 
-/** A key that is equal for all entities of one table in one schema. */
+/** Returns a string that identifies the entity's table and database schema, for use in map keys. */
 export function tableOf(entity: object): string {
   const { __meta: meta, __schema: schema, __platform: platform } = stateOf(entity);
   return `${meta.root._id} ${schema ?? meta.root.schema ?? platform.getDefaultSchemaName()}`;
@@ -136,8 +136,8 @@ export class SavedState {
   }
 
   /**
-   * Keeps the entity marked as changed after `restore()`. Call this when code outside the locked call has made a change that must survive
-   * the rollback.
+   * Copies MikroORM's "has changed" flag from the entity into this saved state, so that `restore()` doesn't clear the flag. Call this when
+   * code outside the locked call has changed the entity, because that change must survive the call's rollback.
    */
   keepTouch(): void {
     this.state.__touched ||= stateOf(this.entity).__touched;

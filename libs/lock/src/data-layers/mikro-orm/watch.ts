@@ -99,8 +99,9 @@ function watchTransactions(orm: MikroOrm, connection: object): void {
       } catch (error) {
         const own = byTx.get(args[0]);
         const ending = own?.hasEndResponse === true ? own.end(false) : undefined;
-        // The cleanup (`ending`) is awaited only if the COMMIT itself has failed. If a subscriber has thrown after a successful COMMIT, the
-        // application calls `rollback()` next. That call needs the transaction, which the cleanup would remove from the entity manager.
+        // `ending` is the library's cleanup of the transaction. It is awaited only if the COMMIT itself has failed. `commit()` also throws
+        // if a subscriber fails after a successful COMMIT. The application then calls `rollback()`, which needs the entity manager to still
+        // have its transaction, and the cleanup would remove that.
         if (own?.isCommitted === false) await ending;
         throw error;
       }

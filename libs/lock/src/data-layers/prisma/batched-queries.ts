@@ -35,7 +35,11 @@ export class BatchedQueries {
    */
   private readonly unused = new WeakSet<Handle>();
 
-  /** @param joined - returns Prisma's object for the transaction in which the running code's queries must run, if there is one */
+  /**
+   * Creates the object that sends the queries of one Prisma client's `$transaction([...])` calls in a savepoint.
+   *
+   * @param joined - returns Prisma's object for the transaction in which the running code's queries must run, if there is one
+   */
   constructor(private readonly joined: () => Handle | undefined) {}
 
   /**

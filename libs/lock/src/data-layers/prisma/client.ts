@@ -131,8 +131,8 @@ function routePrisma(tx: Members, client: Members, gate: ParameterGate<Members>)
 /**
  * Runs the queries of a `$transaction([...])` one after the other.
  *
- * @param level - the savepoint in which the queries run. It later tells whether their results were rolled back. Without a savepoint, the
- *   results are treated as rolled back only if one of the queries fails.
+ * @param level - the savepoint in which the queries run. Each query remembers it, to find out later whether its result was rolled back. If
+ *   it is absent, the results are treated as rolled back only if one of the queries fails.
  */
 async function inOrder(operations: readonly object[], on: Members, level?: Undoable): Promise<unknown> {
   const own = { isUndone: false };

@@ -1,13 +1,15 @@
 /**
- * Decides when a lazy query of Prisma runs again. Prisma runs it once for all `await`s, and once more in each **batch**, which is a
- * `$transaction([...])`. Under a lock, a batch is a savepoint, and shares one run with the `await`s:
+ * Decides whether a Prisma query object runs again when the application uses it a second time. The application can `await` the query, or
+ * put it into a **batch**: a `$transaction([...])`. Plain Prisma runs the query once for all `await`s, and once more for each batch.
  *
- * | its last run                                 | an `await`       | a batch          |
+ * Under a lock, the library turns a batch into a savepoint. What the next use does then depends on the query's last run:
+ *
+ * | the last run                                 | the next `await` | the next batch   |
  * | -------------------------------------------- | ---------------- | ---------------- |
  * | was only awaited                             | gets that result | gets that result |
  * | was only awaited, and then rolled back       | gets that result | runs it again    |
- * | has served a batch                           | gets that result | runs it again    |
- * | has served a batch, and was then rolled back | runs it again    | runs it again    |
+ * | was used by a batch                          | gets that result | runs it again    |
+ * | was used by a batch, and then rolled back    | runs it again    | runs it again    |
  * | has failed in a batch                        | gets that error  | runs it again    |
  *
  * The last row is for code that awaits the queries of a failed batch to find the bad one. If that query ran and failed again, PostgreSQL

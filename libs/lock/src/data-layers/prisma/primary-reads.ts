@@ -11,8 +11,9 @@ import { withQueryCallbacks, type Client } from './private-members.js';
 export function readPrismaFromPrimary(root: Client, client: object): void {
   if (!('$primary' in client && '$replica' in client) || !isFirstPatch(root, 'replicas')) return;
   wrapMethod(root, '_request', (send, args, self: Client, native) => {
-    // Each Prisma extension may have a query callback, and only that of the replica extension must be wrapped. To find its index, this uses
-    // `$primary()`, which returns the client as it was before that extension was added. If that client has two callbacks, the index is 2.
+    // Only the query callback of the replica extension must be wrapped, so the code below needs its index among the callbacks of all
+    // extensions. `$primary()` returns the client as it was before the replica extension was added. That client's number of callbacks is
+    // therefore the index.
     const before =
       isInsideLock() && self._extensions?.getAllClientExtensions?.()?.$primary?.call(self)._extensions;
     if (!before) return send(...args);

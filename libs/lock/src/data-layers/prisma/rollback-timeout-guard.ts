@@ -13,7 +13,7 @@ interface AdapterTransaction {
   executeRaw: (query: { readonly sql: string }) => Promise<unknown>;
 }
 
-/** `PrismaPg`, or a subclass of it. */
+/** The object that the application passes as Prisma's option `adapter`, such as `new PrismaPg(…)`. It creates the real driver adapter. */
 interface Factory {
   readonly adapterName?: string;
   connect(): Promise<object>;

@@ -1,11 +1,12 @@
 /**
  * Detects queries that would run without their tenant. Some Prisma extensions for row-level security set the tenant only outside a
- * transaction, so they skip it in a call with `transaction: true`. Unless `onBegin` is set, the library rejects a query that shows all
- * three signs:
+ * transaction. They therefore set no tenant in a call with `transaction: true`.
  *
- * 1. An extension has read its `__internalParams`, which show the transaction.
- * 2. No statement has changed a setting before it, in its savepoint or further out.
- * 3. A table has row-level security. The database is queried once per client.
+ * In a transaction that such a call has begun on PostgreSQL, the library rejects a query if all of this is true:
+ * 1. The application has no `onBegin` callback, which could set the tenant.
+ * 2. An extension has read the query's `__internalParams`, which reveal that the query is in a transaction.
+ * 3. No earlier statement has changed a database setting, in the query's savepoint or in an enclosing savepoint or transaction.
+ * 4. Some table has row-level security. The library remembers the answer for each client.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { settingsOf } from '../../sql/postgres/local-settings.js';

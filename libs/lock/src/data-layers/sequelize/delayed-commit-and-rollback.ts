@@ -47,8 +47,9 @@ export function delayEnd(tx: Transaction, gate: QueryGate<Transaction>): void {
     return now(commit)();
   };
   /**
-   * Delays only the first `commit()` or `rollback()`. A second one goes to Sequelize's own method, which throws because `tx.finished` is
-   * set. It is called outside the library's async context (`runAt`), because inside that context `tx.finished` may look unset.
+   * Wraps `commit()` or `rollback()` so that only the first of those calls is delayed. A second call goes straight to Sequelize's own
+   * method, which throws because `tx.finished` is set. `runAt(undefined, …)` leaves the library's async context first, because inside that
+   * context the library may hide `tx.finished` from Sequelize.
    */
   const once = (first: () => Promise<unknown>, native: () => Promise<unknown>) => (): Promise<unknown> =>
     (delayed ?? tx.finished) ? runAt(undefined, native) : first();

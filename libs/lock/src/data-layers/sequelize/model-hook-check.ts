@@ -2,8 +2,9 @@
  * Makes a call with `transaction: true` throw if a Sequelize model has a hook that runs after a write, such as `afterCreate`. The option
  * `hooks: 'accept'` switches this check off.
  *
- * Such a hook may rely on `options.transaction`, which is missing although the write is in the call's transaction. The library can't fill
- * it in: a hook that manages "the given transaction, or else a new one" could then roll back the whole call.
+ * Such a hook may rely on `options.transaction`. That option is missing if the library, and not the application, has put the write into the
+ * locked call's transaction. The library can't safely fill the option in: a hook might roll back the transaction that it is given, and so
+ * undo the whole locked call.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { Sequelize } from './sequelize-context.js';

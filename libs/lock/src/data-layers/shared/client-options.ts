@@ -1,6 +1,6 @@
 /**
- * The options that `prismaTransactions()` and `drizzleTransactions()` share, which say where the application's clients are, and their
- * checks.
+ * Declares and validates the options that `prismaTransactions()` and `drizzleTransactions()` share. Above all, they say which providers
+ * hold the application's database clients.
  */
 import type { InjectionToken } from '@nestjs/common';
 import { checkKnownOptions } from '../../contracts/options/unknown-option-check.js';

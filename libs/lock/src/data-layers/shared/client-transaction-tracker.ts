@@ -6,8 +6,8 @@ import type { ObservedTransaction } from '../../transactions/layers/observed-tra
 import { levelAround } from '../../transactions/state/transaction.js';
 
 /**
- * Tracks the transactions that the application begins on one client without a data layer, so that a lock inside such a transaction lasts
- * until the commit. The client passes a `tx` to each transaction's callback.
+ * Tracks the transactions that the application begins on a database client with a callback, as in `db.transaction((tx) => …)`. A lock that
+ * is taken inside such a transaction can then last until the commit. This is for clients that are not set up for `transaction: true`.
  */
 export class ClientTransactions implements OrmContext {
   private readonly byTx = new WeakMap<object, ObservedTransaction>();
@@ -86,8 +86,10 @@ export class ClientTransactions implements OrmContext {
   }
 
   /**
-   * Returns the transaction of a `tx` among a locked method's arguments, if there is one. Returns undefined if the async context already
-   * shows a transaction, because both may be the same transaction, which must not be reported twice.
+   * Looks for a `tx` among a locked method's arguments, and returns its transaction. Returns undefined if there is none.
+   *
+   * It also returns undefined if the library already knows from the async context that the method runs in a transaction. That may be the
+   * same transaction, which must not be reported twice.
    */
   current(args: readonly unknown[]): ObservedTransaction | undefined {
     for (const arg of args) {

@@ -46,8 +46,8 @@ export interface ClientKind<Root extends object, Tx extends object> {
   /** Advice that is appended to the error message if the user's token names a provider that is not a Prisma or Drizzle client. */
   readonly hint?: string;
   /**
-   * The name of a method that every client of this kind has, such as `$transaction`. If it is given, the check at startup rejects other
-   * such clients among the providers, because their writes would be outside a locked call's transaction.
+   * The name of a method by which clients of this kind are recognized, such as `$transaction`. If it is set, the startup fails when a
+   * provider is such a client but isn't named in the options. That client's writes would run outside a locked call's transaction.
    */
   readonly methodOfClients?: string;
   /** Lists the private members that the data layer needs, and that the installed version of the client lacks. */

@@ -1,6 +1,6 @@
 /**
- * What the data layers of Prisma and Drizzle share. Each wraps the one client that the application injects, and checks at every query
- * and transaction whether the running code **joins** a transaction:
+ * The shared base of the Prisma and Drizzle integrations. Each wraps the database client that the application injects. For every query and
+ * transaction on that client, it decides whether that **joins** the transaction around the running code, and so runs inside it:
  *
  * | the running code is                                   | a query on the client  | a transaction of the client |
  * | ----------------------------------------------------- | ---------------------- | --------------------------- |
@@ -8,8 +8,8 @@
  * | in the application's transaction, once it has a lock  | joins                  | is a savepoint              |
  * | anywhere else                                         | is left alone          | is the client's own         |
  *
- * Both clients have only transactions around a callback. So the library's own async context always tells which transaction the running code
- * is inside. `injected-client-discovery.ts` finds the clients.
+ * With both clients, code runs inside a transaction only through a callback. So the library's own async context always tells which
+ * transaction is around the running code. `injected-client-discovery.ts` finds the clients.
  */
 import type { BeginOptions, DataLayer, DataLayerTraits } from '../../contracts/data-layer.js';
 import type { Frame } from '../../core/call-tree/frames.js';
@@ -30,7 +30,11 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
    */
   readonly context: AmbientContext = addContext({ leave: (work, from) => this.startIfLazy(work(), from) });
 
-  /** @param defaultIsolation - the isolation level that the client uses for a transaction whose options name none */
+  /**
+   * Sets up the state that the Prisma and Drizzle integrations share.
+   *
+   * @param defaultIsolation - the isolation level that the client uses for a transaction whose options name none
+   */
   constructor(
     readonly traits: DataLayerTraits,
     private readonly defaultIsolation?: string,
@@ -56,7 +60,10 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     return handle;
   }
 
-  /** Only runs the work, because this data layer keeps no async context of its own that the work would have to leave. */
+  /**
+   * Lets `work` run outside the ORM's own async context. The integrations for Prisma and Drizzle use no such context, so it just runs
+   * `work`.
+   */
   leave<T>(work: () => T): T {
     return work();
   }
@@ -109,10 +116,11 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
   ): (tx: Tx) => Promise<T> {
     const link = linkOf(outer);
     const { defaultIsolation, traits } = this;
-    // `actual` is the isolation level of the enclosing transaction. It falls back to the client's default, except on MySQL and MariaDB,
-    // where a locked call overrides that default.
-    // `wanted` is the level that the nested transaction requests. It falls back to the client's default only if that is SERIALIZABLE,
-    // because REPEATABLE READ is just the usual level of MySQL and MariaDB.
+    // Finds the two isolation levels to compare:
+    // - `actual` is the level of the enclosing transaction. If that names none, the client's default applies. On MySQL and MariaDB it
+    //   doesn't, because there a locked call overrides the default.
+    // - `wanted` is the level that the nested transaction requests. If that names none, the client's default is used only if it is
+    //   SERIALIZABLE. A default of REPEATABLE READ is ignored, because that is just the usual level of MySQL and MariaDB.
     const actual = link.isolation ?? (traits.isMysql === true ? undefined : defaultIsolation);
     const wanted = isolation ?? (/serializable/i.test(defaultIsolation ?? '') ? defaultIsolation : undefined);
     // If the requested isolation level came from the client's default, the error names the option that sets it. That is always Prisma's

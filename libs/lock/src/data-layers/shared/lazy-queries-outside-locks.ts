@@ -4,8 +4,9 @@ import { addContext } from '../../core/context/ambient-contexts.js';
 import { type AmbientContext } from '../../core/context/ambient-contexts.js';
 
 /**
- * The queries of most ORMs are lazy: they are sent when they are awaited. In `await outsideLocks(() => prisma.user.findMany())`, that
- * happens inside the locked call again. Once this function has run, such a query is sent outside the locks, in the whole process.
+ * Makes `outsideLocks()` work with lazy queries, for the whole process. Most ORMs send a query only when it is awaited. In `await
+ * outsideLocks(() => prisma.user.findMany())`, the `await` happens back inside the locked call. Once this function has run, such a query is
+ * sent outside the locks anyway.
  */
 export function sendLazyQueriesOutside(): void {
   processGlobal('lazy-queries', () => addContext(LAZY_QUERIES));

@@ -14,7 +14,8 @@ export interface OpenSavepoint<Tx> {
 }
 
 /**
- * Begins a savepoint without a callback. Resolves to the open savepoint, or to undefined if the enclosing transaction was committed first.
+ * Begins a savepoint that stays open until `keep()` or `undo()` is called on the result. Resolves to undefined if the enclosing transaction
+ * was committed before the savepoint could begin.
  */
 export function openSavepoint<Tx>(
   gate: QueryGate<Tx>,

@@ -176,8 +176,8 @@ export async function takeSnapshot(
     return answers;
   };
 
-  // Ask for the locks that have been held for over 30 seconds. Request twice as many as will be shown, because some of them will be listed
-  // among the locks in trouble instead.
+  // Asks the processes which locks they have held for long. If all processes can be queried, each reports its oldest locks that it has held
+  // for over 30 seconds. Twice as many are requested as will be shown, because some will be listed among the locks in trouble instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
   // The maximum number of keys that each process may list in its response. It is far more than the dashboard shows, to keep the totals
   // right. Beyond the maximum a process sends only a count, and adding up those counts could count a key twice.
@@ -275,8 +275,8 @@ export async function takeSnapshot(
     ([each, weight]) =>
       !views.has(each) && (request.which !== 'troubled' || (weight > 0 && !clear.has(each))),
   );
-  // The last key of each process's list, if that list was cut short. The lists are sorted by urgency. So if even the last key is urgent
-  // enough to be stuck, a key that was cut off may be stuck too, and the snapshot must warn of that.
+  // A process lists its keys by urgency, and cuts the list off if it is too long. This takes the last key of each list that was cut off. If
+  // even that key is urgent enough to be stuck, an omitted key may be stuck too, and the snapshot must warn of that.
   const lastNamed = all.flatMap(({ keys, moreKeys }) => (moreKeys > 0 ? keys.slice(-1) : []));
   const mayHaveLongHold =
     onlyInspects || longHeld.size > 0 || [...views.values()].some((view) => longHoldOf(view) > 0);
@@ -418,7 +418,11 @@ function withWaiterCounts(views: ReadonlyMap<string, LockView>): ReadonlyMap<str
   return new Map([...views].map(([key, view]) => [key, { ...view, queue: view.queue.map(counted) }]));
 }
 
-/** @throws {LockUnavailableError} the store has not responded within `timeout` milliseconds. */
+/**
+ * Waits for a response from the lock store, for at most `timeout` milliseconds.
+ *
+ * @throws {LockUnavailableError} the store has not responded in time.
+ */
 async function awaitOrTimeOut<Result>(answer: Promise<Result>, timeout: number): Promise<Result> {
   const late = sleep(timeout, undefined, { ref: false });
   const result = await Promise.race([answer, late]);

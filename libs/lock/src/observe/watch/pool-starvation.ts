@@ -60,7 +60,8 @@ function slowCallsOf(
     const pooled: PooledStrategy = keyRequest.strategy;
     if (own !== history || pooled.waitsWithConnection === undefined) return;
     // Decides whether this waiting call has occupied a database connection for a long time. A call that has only just begun to wait is
-    // treated as slow too, if another call for the key has recently timed out. The new call has then taken over that call's connection.
+    // included too, if an earlier call for the same key has recently timed out. The new call then takes the earlier call's place, so a
+    // connection stays occupied.
     const refusedAt = history.contended.get(key)?.openRefusalAt ?? -Infinity;
     const isSlow = now - startedAt > MIN_CROWDED_MS || now - refusedAt < RECENT_MS;
     if (!isSlow || causes.has(key) || counted.has(keyRequest.call) || !pooled.waitsWithConnection(key))

@@ -37,8 +37,8 @@ const MIN_TROUBLE_MS = 4_000;
  */
 const MAX_ENDED_MS = 15_000;
 /**
- * The maximum number of held keys about which a process writes reports to the store. It may report as many again for keys that its calls
- * wait for.
+ * Limits the status reports that a process writes to the store. It reports at most this many keys that its calls hold, plus at most this
+ * many keys that its calls wait for.
  */
 export const MAX_NOTICES = 50;
 /** The maximum number of waiters, and of past calls, that a process lists in its report to the store about one key. */
@@ -64,8 +64,9 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     [...list.before(since)].filter((call) => call.history === history);
   const keyOf = ({ keyRequest }: TrackedLock): string => keyRequest.event.key;
   const keysOf = (all: readonly TrackedLock[]): string[] => all.filter((call) => !isLeader(call)).map(keyOf);
-  // Picks at most `MAX_NOTICES` keys to report: first `keys`, and then the other keys of the calls in `all`. This puts the keys of leader
-  // elections (`LockService.lead`) last. They are held and awaited forever, and must not crowd out a stuck lock.
+  // Picks at most `MAX_NOTICES` keys to report: first `keys`, and then the remaining keys of the calls in `all`. The code below leaves the
+  // keys of leader elections (`LockService.lead`) out of `keys`, so those come last. They are held and awaited forever, and must not crowd
+  // out a stuck lock.
   const some = (keys: readonly string[], all: readonly TrackedLock[]): readonly string[] =>
     [...new Set([...keys, ...all.map(keyOf)])].slice(0, MAX_NOTICES);
   const holders = lasting(calls.holding);

@@ -8,15 +8,17 @@ import type { LockTransactionsFactory } from '../../contracts/lock-transactions.
  * @publicApi
  */
 export interface DataLayerUnderTest {
-  /** For the title of the suite. */
+  /** The name of your data layer, such as `'pg'`. It appears in the title of the test suite. */
   readonly name: string;
   /** The imports and providers that the layer needs. It is called once, and may be async. The suite closes the application. */
   readonly module: () => ModuleMetadata | Promise<ModuleMetadata>;
   /** What the application gives to `LockModule.forRoot`. */
   readonly transactions: LockTransactionsFactory;
   /**
-   * Sends a statement the way your services do, so that it joins the transaction of a locked method. It is called outside locks, too.
-   * Resolves to the rows, to `{ rows }` or to `[rows, …]`.
+   * A function that sends SQL the way your services do. Inside a locked method, the SQL must run in the method's transaction. The suite
+   * also calls it outside locks.
+   *
+   * It may resolve to an array of rows, to `{ rows }`, or to an array whose first item is the array of rows.
    */
   readonly query: (sql: string, nest: StrategyContext) => PromiseLike<unknown>;
   /**

@@ -18,8 +18,10 @@ export const unorderedStrategies = ({ order }: LockTraits): boolean => order ===
 export const limitedStrategies = ({ limits }: LockTraits): boolean => limits === true;
 
 /**
- * Runs a test of the option `holdAtLeast`, which keeps a lock for a minimum time. On a busy machine, the test's setup may use up half of
- * that time, and the test then proves nothing. So it is repeated with longer times, and in the end reported as not run.
+ * Runs a test of the option `holdAtLeast`, which keeps a lock for a minimum time.
+ *
+ * If the test's setup takes half of that time or more, as on a busy machine, the test proves nothing. It is then repeated with a longer
+ * `holdAtLeast`. After three such tries, it is reported as not run.
  *
  * @param run - the test. It resolves to the milliseconds that its setup took, up to the moment when only `holdAtLeast` still kept the lock.
  */

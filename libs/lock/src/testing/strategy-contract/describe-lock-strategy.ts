@@ -2,12 +2,12 @@
  * The contract suite has one test for each guarantee that a lock strategy must keep. Authors of custom strategies can run it, too.
  *
  *     describeLockStrategy(subject)        registers a test per case that applies to the strategy's traits
- *       └─ *.cases.ts                      the promises, by subject
- *            └─ Arena                      gives a case keys, applications and contenders
+ *       └─ *.cases.ts                      the tests, grouped by topic
+ *            └─ Arena                      the fixture: gives each test its keys, applications and contenders
  *                 ├─ ContractApplication   a Nest application with the strategy
- *                 └─ Contender             wants locks, without Nest
- *                      ├─ in this process, if the strategy's scope is one process
- *                      └─ in the author's worker file, if processes share the lock: cases kill and pause it
+ *                 └─ Contender             a client that competes for locks, without Nest. It runs:
+ *                      ├─ in this process, if the strategy locks only within one process
+ *                      └─ in a child process, which tests can kill or pause, if processes share the locks
  */
 import { checkKnownOptions, type OptionNames } from '../../contracts/options/unknown-option-check.js';
 import { applicationCases } from './application.cases.js';
@@ -69,8 +69,8 @@ const OPTIONS: OptionNames<StrategyUnderTest> = {
 };
 
 /**
- * Registers a test for each promise that a strategy with these traits makes. Strategies of your own that pass can be
- * given to `LockModule.forRoot`.
+ * Registers the tests that a lock strategy must pass. Its `traits` decide which guarantees are tested. If a strategy of your own passes
+ * them, it can be given to `LockModule.forRoot`.
  *
  * @example
  * ```ts
@@ -82,8 +82,8 @@ const OPTIONS: OptionNames<StrategyUnderTest> = {
  * });
  * ```
  *
- * @param subject - the strategy, and the file that makes it in other processes
- * @param runner - registers the tests; the globals unless given
+ * @param subject - the strategy, and the file that creates it in other processes
+ * @param runner - the test runner's functions, such as `describe` and `it`. By default, the global ones are used.
  *
  * @publicApi
  */

@@ -118,7 +118,7 @@ function claimsOf({ scope, order, fencing, limits = false }: LockTraits): Requir
 }
 
 interface CountTotals {
-  /** Updates that are missing in the files. */
+  /** The number of lost updates: increments that the clients have made, but that are missing from the counter files. */
   readonly lost: number;
   readonly overlaps: number;
   readonly staleTokens: readonly unknown[];

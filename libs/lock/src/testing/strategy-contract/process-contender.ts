@@ -14,7 +14,11 @@ const START_LIMIT = 60_000;
 
 /** A client that competes for locks from a child process, which a test can kill or pause. */
 export class ProcessContender extends Contender {
-  /** @param patience - milliseconds that the strategy may take to close, and then the process to end */
+  /**
+   * Starts the child process, and resolves once it is ready for commands.
+   *
+   * @param patience - the timeout in milliseconds for each step of `close()`: for the strategy to close, and for the process to end
+   */
   static async start(worker: WorkerFile, patience: number): Promise<ProcessContender> {
     const line = new ProcessLine(worker);
     await line.ready;
@@ -90,7 +94,7 @@ const PAUSE = `trap '' INT TERM HUP; kill -STOP "$1" || exit; echo paused; read 
 
 class ProcessLine implements ContenderChannel {
   readonly child: ChildProcess;
-  /** Resolves when the process takes commands. */
+  /** Resolves when the child process has started, and is ready to receive the test's commands. */
   readonly ready: Promise<void>;
   /** Resolves when the process has ended. */
   readonly gone: Promise<void>;

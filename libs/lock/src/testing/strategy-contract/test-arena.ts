@@ -197,7 +197,7 @@ function withoutInspect(error: unknown): undefined {
   if (!(error instanceof LockConfigurationError)) throw error;
 }
 
-/** A tuple of that length, so that its parts can be destructured. */
+/** A tuple with `Count` items of the type `T`, so that a test can write `const [one, two] = …` without undefined in the types. */
 export type Several<T, Count extends 1 | 2 | 3 | 4> = {
   1: [T];
   2: [T, T];

@@ -118,8 +118,10 @@ class Calls {
   }
 
   /**
-   * Asserts that the holder still has its lock. It avoids `extend()` as a check. After an extension, `redisLock()` no longer passes the
-   * lock directly to a waiter in the same process, and these tests are about that direct handover.
+   * Asserts that the holder still has its lock: the second application finds the lock busy, and the lease is not lost.
+   *
+   * It doesn't check that with `extend()`, which would change what is tested. After an extension, `redisLock()` no longer hands the lock
+   * directly to a waiter in the same process, and these tests are about that handover.
    */
   async isUnharmed(holder: Lease): Promise<void> {
     const probe = await this.other.tryAcquire(this.key);

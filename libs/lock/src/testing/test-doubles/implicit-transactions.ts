@@ -2,8 +2,8 @@
  * Gives locked calls in tests the transactions that they would have in production. `typeormLock()` locks inside a database transaction, so
  * each of its calls has one. The in-memory locks from `replaceLocks()` begin none.
  *
- * So a call that would use `typeormLock()` runs as if it had the option `transaction`. That option's value names a **route**: the list of
- * transactions that the call runs in, the outermost first.
+ * So a call that would use `typeormLock()` runs as if it had the option `transaction`. This file lists the transactions that such a call
+ * needs, the outermost first, and calls that list a **route**. The option's value is then the name of the route.
  */
 import { metadataOf } from '../../contracts/internal/factory-metadata.js';
 import type { ResolvedLockOptions } from '../../contracts/options/lock-options.js';

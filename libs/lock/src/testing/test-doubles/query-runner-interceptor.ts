@@ -1,6 +1,8 @@
 /**
- * When a test sends all queries through one TypeORM query runner, a locked call must act before its code uses that runner, for example to
- * begin its savepoint. So the runner's methods are wrapped: TypeORM's `beforeQuery` comes too late, and misses streams.
+ * Intercepts each use of a TypeORM query runner through which a test sends all its queries. That lets the library begin a locked call's
+ * savepoint just before the call's code uses the runner.
+ *
+ * The runner's methods are wrapped for this, because TypeORM's event `beforeQuery` comes too late, and misses streams.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { wrapMethod } from '../../utils/wrap-method.js';
@@ -10,7 +12,7 @@ import { addContext } from '../../core/context/ambient-contexts.js';
 type Send = () => Promise<unknown>;
 type User = Pick<CallInTest, 'use'>;
 
-/** For each query runner that a test shares, the locked call to which the currently running code belongs. */
+/** Tells which locked call the running code belongs to. It has one value for each query runner that a test uses for all its queries. */
 const users = new AsyncLocalStorage<ReadonlyMap<TestRunner, User | undefined> | undefined>();
 
 export class QueryRunnerInterceptor {

@@ -1,10 +1,12 @@
 /**
  * Runs the transactions of locked calls in a test whose queries all use one connection, as with SQLite. Every query is then part of
- * whichever transaction is open. So calls must take **turns**: only one has a transaction at a time, and inside it only one has a savepoint
- * at a time. Otherwise a rollback would undo another call's writes.
+ * whichever transaction is open, so one call's rollback could undo another call's writes.
  *
- * The same applies if a test wraps everything in a transaction of its own, in which nothing is committed. So tests of parallel calls, or of
- * `typeormLock()`, must empty their tables instead of using such a transaction.
+ * To prevent that, calls take **turns**. Only one call at a time has a transaction. Among the calls nested in it, only one at a time has a
+ * savepoint.
+ *
+ * Calls also take turns if a test wraps everything in a transaction of its own, which is never committed. So tests of parallel calls, or of
+ * `typeormLock()`, must not clean up that way. They must empty their tables instead.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { FifoMutex } from '../../utils/fifo-mutex.js';
@@ -26,8 +28,8 @@ export interface OpenLevel {
 const MAX_WAIT_MS = 15_000;
 
 /**
- * How long a locked call waits for another transaction on the test's single connection, if the call may also run without a transaction of
- * its own (`isLenient`). This is well below the usual timeout of a test.
+ * A shorter wait for other calls' transactions on the test's single connection. It applies to a locked call that may then go on without a
+ * transaction of its own, instead of failing (`isLenient`). The time is well below the usual timeout of a test.
  */
 const MAX_LENIENT_WAIT_MS = 1_000;
 
@@ -38,7 +40,10 @@ interface Level {
   /** The enclosing savepoint, transaction or connection. Undefined for the connection itself. */
   readonly outer?: Level;
   isOver: boolean;
-  /** How many transactions or savepoints have begun directly inside this one. A waiting call reads from it whether the queue is moving. */
+  /**
+   * How many transactions or savepoints have begun directly inside this one. A call whose wait has timed out may check this number: if it
+   * has grown, the queue is still moving, so the call waits again.
+   */
   begun: number;
 }
 

@@ -1,13 +1,13 @@
 /**
  * Makes `typeormTransactions()` work on SQLite in tests. In production, the library rejects SQLite, because several servers can't share its
- * locks. `TestLocks` need no lock table and no check of fencing tokens, so a plain transaction is enough.
+ * locks. The in-memory `TestLocks` need no lock table and no check of fencing tokens, so a plain transaction is enough.
  *
- * Rollbacks and savepoints work, but TypeORM has only one connection to SQLite:
- * - While one call has a transaction, a second call waits, whatever its key, and fails with `LockUnavailableError` after 15 seconds. The
- *   second call keeps its lock meanwhile. So the two deadlock if the first call makes a nested call for the second call's key.
- * - A call that has its transaction only from `typeormLock()` waits just one second. It then logs a warning, and runs inside the other
- *   call's transaction. If it also has `transaction: true`, it waits the full 15 seconds.
- * - Unrelated queries run in the open transaction, and see its uncommitted rows.
+ * Rollbacks and savepoints work. But TypeORM has only one connection to SQLite, so while call A has a transaction:
+ * - Call B waits for its own transaction, even if it has another lock key. After 15 seconds, B fails with `LockUnavailableError`.
+ * - B keeps its lock during that wait. So the two deadlock if A makes a nested call with B's key.
+ * - If B uses `typeormLock()` in production and doesn't have `transaction: true`, it waits just one second. It then logs a warning, and
+ *   runs inside A's transaction.
+ * - Unrelated queries run in A's transaction, and see its uncommitted rows.
  */
 import {
   LockTransactions,

@@ -1,26 +1,32 @@
 /**
- * A test may begin a transaction, send all queries through its TypeORM query runner, and roll it back at the end. A locked call with a
- * transaction then gets a savepoint on that runner, and its queries go to that connection.
+ * Supports tests that begin a transaction, send all queries through its TypeORM query runner, and roll it back at the end. A locked call
+ * that needs a transaction gets a savepoint on that runner, and its queries go to that connection.
  *
- * The call still begins a separate transaction, which stays empty. If the call joined the test's transaction instead, its `afterCommit()`
- * callbacks would never run, its nested locks would last to the end of the test, and a lost lock would roll back the test's rows.
+ * The call also begins a separate transaction, which stays empty. Simply joining the test's transaction would cause three problems:
+ * - The call's `afterCommit()` callbacks would never run.
+ * - The locks of its nested calls would last to the end of the test.
+ * - A lost lock would roll back the test's rows.
  *
  * A rollback to a savepoint also undoes the writes of other code. So only one call at a time has a savepoint, and this exclusive use of the
- * connection is called the call's **turn**. The turn lasts only from the call's first write until its COMMIT or ROLLBACK. A read before the
- * first write gets a short turn of its own, because on PostgreSQL a failed read would otherwise abort the test's transaction.
+ * connection is called the call's **turn**. A turn lasts from the call's first write until its COMMIT or ROLLBACK. An earlier read gets a
+ * short turn of its own, because on PostgreSQL a failed read would otherwise abort the test's transaction.
  *
  * Limits with `transaction: true`:
- * - Once a call has written, other calls wait until it ends, whatever their keys. The same holds once it has begun a nested
- *   transaction, opened a stream, locked rows, run `SET`, called an SQL function or sent ten reads.
- * - After one second at most, the waiting call warns and continues, but its writes are not undone if it throws.
- * - A failed call undoes everything written since its own first write, also by unrelated code and `outsideLocks()`. If it leaves all
- *   its writing to a queue worker that was started earlier, those writes are not undone.
+ * - Once a call has written, other calls wait until it ends, whatever their keys.
+ * - Other calls also wait once a call has begun a nested transaction, opened a stream, locked rows, run `SET`, called an SQL function or
+ *   sent ten reads.
+ * - If no other turn begins during a second of waiting, the waiting call logs a warning, and goes on without a savepoint. Its writes are
+ *   then not undone if it throws.
+ * - A failed call undoes everything that was written since its first write. That includes writes by unrelated code and in `outsideLocks()`.
+ * - If a failed call has left all its writing to a queue worker that was started earlier, those writes are not undone.
  * - On PostgreSQL, a query that fails outside a locked call or in `afterTransactionCommit` aborts the test's transaction.
- * - `SET LOCAL` lasts until the test ends, and `txid_current()` is the same in every call.
+ * - `SET LOCAL` lasts until the test ends.
+ * - `txid_current()` is the same in every call.
  *
  * Limits with `typeormLock()`:
  * - Parallel calls can fail.
- * - `afterCommit()` callbacks never run, and the locks of nested calls stay held until the test ends.
+ * - `afterCommit()` callbacks never run.
+ * - The locks of nested calls stay held until the test ends.
  * - `makeLost()` rolls back the test's whole transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
@@ -51,9 +57,9 @@ const DROPPED_AT_COMMIT =
   /\bTEMP(?:ORARY)?\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?(\w+|"[^"]+")[\s(][^;]*?\bON\s+COMMIT\s+DROP\b/gi;
 
 /**
- * The most savepoints that one locked call may use for its reads. Until its first write, a call normally gets a new savepoint for each
- * read. At this limit, it keeps one savepoint, and the test's connection, until it ends. Without a limit, thousands of savepoints could
- * pile up during a test, and exhaust PostgreSQL's memory for locks.
+ * Limits how many savepoints one locked call creates inside a test's transaction. Until its first write, a call normally gets a new
+ * savepoint for each read. Thousands of those could pile up, and exhaust PostgreSQL's memory for locks. So at this limit, the call keeps
+ * its current savepoint until it ends, and other calls have to wait for the connection.
  */
 const MAX_TURNS = 10;
 
@@ -150,8 +156,9 @@ class Call implements CallInTest {
     this.keepsTurn ||= sql === undefined || !isRead(sql) || LASTING_EFFECT.test(sql);
     for (const [, table] of sql?.matchAll(DROPPED_AT_COMMIT) ?? []) this.temporaryTables.add(table);
     const { begun } = (this.turn ??= this.outside(() => this.takeTurn()));
-    // While TypeORM sends this statement, it may use the query runner again, and `use` handles that. TypeORM's internal `connect()` has no
-    // SQL, and passes straight through. A query from a TypeORM subscriber is handled like any other query of the locked call.
+    // While TypeORM sends this statement, it may use the query runner again. The function `use` handles such an inner use:
+    // - TypeORM's internal `connect()` has no SQL, and runs at once.
+    // - A query from a TypeORM subscriber is handled like any other query of the locked call.
     const use: CallInTest['use'] = (inner, text) => (text === undefined ? inner() : this.use(inner, text));
     this.usesOfTurn += 1;
     try {
@@ -196,10 +203,10 @@ class Call implements CallInTest {
     const { connection } = this.test;
     const [begun, decision] = [new Latch<void>(), new Latch<boolean>()];
     const hold = async (): Promise<void> => {
-      // Normally, each read before a locked call's first write gets a short savepoint of its own. `keepsTurn` makes the call keep the
-      // current savepoint until the call ends, in two cases:
-      // - The call's wait for the test's connection has timed out. Each further read would have to wait again.
-      // - The call has already used too many savepoints.
+      // Until a locked call first writes, each of its reads normally gets a short savepoint, after which other calls may use the test's
+      // connection. With `keepsTurn`, the call stops taking a new savepoint for each read. That is set here in two cases:
+      // - The call's wait for the connection has timed out, so each further read would have to wait again.
+      // - The call has already created too many savepoints.
       this.keepsTurn ||= !connection.isActive || (this.turns += 1) >= MAX_TURNS;
       begun.set();
       if (!(await decision.promise)) throw new Error('The call has failed.');
@@ -232,8 +239,9 @@ async function begin(runner: TestRunner, isPostgres: boolean): Promise<OpenLevel
   const savepoint = `SAVEPOINT locked_call_${(savepoints += 1)}`;
   await send(savepoint);
   return {
-    // Imitates a commit. It normally sends no RELEASE, which would also end the savepoints that parallel code has created since. The
-    // exception is a call that has run `SET TRANSACTION READ ONLY` on PostgreSQL, because only a RELEASE ends that mode.
+    // Imitates a commit by leaving the savepoint in place. A RELEASE would also end the savepoints that parallel code has created since. A
+    // RELEASE is sent only if the call has run `SET TRANSACTION READ ONLY` on PostgreSQL, because that mode would otherwise last for the
+    // rest of the test.
     async commit(): Promise<void> {
       if (!isPostgres) return;
       // Asks whether the call has made the transaction read-only. This query also fails if an earlier statement of the call has failed, so

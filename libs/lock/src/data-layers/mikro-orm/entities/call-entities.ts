@@ -16,9 +16,7 @@ import { OwnCollections } from './refresh/per-call-collections.js';
 import { EntityRefresh } from './refresh/entity-refresh.js';
 import { SavedEntity, SavedProperty } from './entity-snapshot.js';
 
-/**
- * The methods of `SharedEntities` that `CallEntities` needs. The former tracks all locked calls of an ORM, and the latter a single call.
- */
+/** Gives the entity tracker of a single locked call (`CallEntities`) access to state that all locked calls of one ORM share. */
 export interface CallSurroundings {
   /** Returns the innermost call with `transaction: true` that encloses the running code. Calls that have already succeeded are skipped. */
   current(): CallEntities | undefined;
@@ -74,8 +72,10 @@ export class CallEntities {
   private handOver: HandOver | undefined;
 
   /**
-   * @param whyAlone - undefined if the locked call shares its caller's entities. Otherwise the call starts with an empty identity map, and
-   *   this text says why, and what to do. It goes into the error that is thrown if the call changes an entity of its caller.
+   * Creates the entity tracker for one locked call. `caller` is the entity manager of the code that has called the locked method.
+   *
+   * @param whyAlone - set if the method must start with an empty identity map, and may not change the entities of `caller`. The text says
+   *   why, and goes into the error for such a change. Undefined if the method shares those entities.
    */
   constructor(
     readonly caller: EntityManager,
@@ -120,8 +120,9 @@ export class CallEntities {
     if (!isShared) this.checkedRows = new CheckedRows(entities);
     this.forbid(isShared ? strangers : [...entities.filter((entity) => !isNew(entity)), ...strangers]);
     for (const entity of this.saved.keys()) {
-      // An entity uses its own entity manager to load relations and remove orphans. But this entity is shared by the locked method and its
-      // caller, which have different entity managers. So the entity gets a fork with `useContext`, which forwards to the right one.
+      // An entity loads its relations and removes its orphans through the entity manager that it is attached to. This entity is shared by
+      // the locked method and the code that has called it, and each has its own entity manager. So the entity is attached to a fork with
+      // `useContext`, which forwards to the entity manager of whichever code is running.
       if (managerOf(entity)) setManager(entity, (router ??= caller.fork({ ...options, useContext: true })));
     }
   }
@@ -151,7 +152,10 @@ export class CallEntities {
     );
   }
 
-  /** Whether an entity is scheduled for deletion in the entity manager of the caller, or of an enclosing call's caller. */
+  /**
+   * Whether code outside the locked method has scheduled this entity for deletion. This checks the entity manager that the method was
+   * called from, and the one that the entity had before the call. It does the same for each enclosing locked call.
+   */
   private isRemoved(entity: object): boolean {
     const home = this.saved.get(entity)?.state.manager;
     const removes = (em: EntityManager | undefined): boolean => {

@@ -27,7 +27,7 @@ import {
 import { saveLoadRecords } from './refresh/load-recorder.js';
 import { EntityMerger } from './entity-merger.js';
 
-/** Runs work as soon as no other locked call uses these entities. */
+/** A function that runs the callback `work` as soon as no other locked call is using the given entities. */
 export type WhenFree = (entities: readonly object[], work: () => void) => void;
 
 export class HandOver {
@@ -64,7 +64,7 @@ export class HandOver {
       this.known.add(entity);
   }
 
-  /** Takes over the recorded changes of a nested call that has succeeded. */
+  /** Adds the updates and deletions of a successful nested locked call to those that are recorded for this, the enclosing, call. */
   include(nested: HandOver): void {
     for (const [entity, row] of nested.deleted) this.deleted.set(entity, row);
     for (const entity of [...nested.known, ...nested.entities]) {
@@ -112,10 +112,10 @@ export class HandOver {
   }
 
   /**
-   * Merges the entities that the locked method has loaded or created into its caller's entity manager. Entities that the method has deleted
-   * are removed from there.
+   * Merges the entities that the locked method has loaded or created into the entity manager of the code that has called the method.
+   * Entities that the method has deleted are removed from that entity manager.
    *
-   * @param gone - the caller's entities whose rows another writer had deleted before the lock was taken
+   * @param gone - the entities of that entity manager whose rows another writer had deleted before the lock was taken
    */
   run(gone: Iterable<object>, whenFree: WhenFree): void {
     const { caller, entities } = this;

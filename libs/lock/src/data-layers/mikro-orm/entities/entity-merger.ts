@@ -43,7 +43,11 @@ export class EntityMerger {
   private known: Map<unknown, object> | undefined;
   private readonly changes = new Map<object, readonly string[]>();
 
-  /** @param isRemoved - whether the next flush deletes an entity */
+  /**
+   * Creates a merger that copies newly loaded values into the entities of `em`.
+   *
+   * @param isRemoved - tells whether the next flush would delete an entity
+   */
   constructor(
     private readonly em: EntityManager,
     private readonly isRemoved: (entity: object) => boolean,
@@ -157,8 +161,8 @@ export class EntityMerger {
       else writeProperty(own, property, theirs);
       setStored(own, property, storedValuesOf(twin));
       for (const key of keysOf(property)) if (loadedNamesOf(twin).has(key)) loadedNamesOf(own).add(key);
-      // In a one-to-one relation, `target` may still point back at `twin`, a duplicate instance of this entity. `relate` makes it point at
-      // `own`, the instance that the entity manager has.
+      // `twin` and `own` are two instances for the same row, and `own` is the one that the entity manager has. In a one-to-one relation,
+      // `target` may still point back at `twin`. `relate` makes it point at `own`.
       if (target !== undefined && !isLoaded(target)) this.relate(target);
     }
   }
@@ -220,7 +224,10 @@ function carryOver(
   }
 }
 
-/** Turns the reference `own` into a loaded entity, with the class and the snapshot of `twin`. The values are copied afterwards. */
+/**
+ * Turns `own`, an unloaded reference, into a loaded entity. It takes the class and the snapshot from `twin`, a loaded instance for the same
+ * row. The column values are copied later.
+ */
 function load(own: object, twin: object): void {
   // Gives `own` the class of the loaded `twin`. With entity inheritance, MikroORM may have created the reference `own` with the base class.
   Object.setPrototypeOf(own, Object.getPrototypeOf(twin) as object);

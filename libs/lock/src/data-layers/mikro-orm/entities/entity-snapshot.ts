@@ -31,8 +31,8 @@ export class SavedEntity {
   }
 
   /**
-   * This object holds an entity's state for a rollback. This method adds a change that code outside the locked call has made, so that the
-   * rollback keeps that change.
+   * Updates the saved state of an entity after code outside the locked call has changed a property. If the call is rolled back, the entity
+   * returns to its saved state, and that outside change must survive.
    *
    * @param before - the property as it was before the change
    */
@@ -187,8 +187,8 @@ class SavedMembers {
   restore(property: EntityProperty): void {
     let { collection } = this;
     const isOverwritten = this.snapshot === undefined;
-    // Gives the entity a new collection if the existing one can't be reset. MikroORM can't return a collection to two states: "not loaded",
-    // and "overwritten with `set()` without being loaded".
+    // Gives the entity a new collection if the existing one can't be reset to its saved state. MikroORM has no way to make a loaded
+    // collection unloaded again. Nor can it restore the state that `set()` leaves on an unloaded collection.
     if (isOverwritten ? this.wasSynced : this.isLoaded !== collection.isInitialized()) {
       collection = newCollection(collection.owner, property);
       if (isOverwritten) collection.set([]);

@@ -1,16 +1,18 @@
 /**
- * Keeps MikroORM's optimistic locking (`lockVersion`) working across a locked call. The call refreshes its caller's entities, which would
- * also update their versions, and so hide a conflict. So a version that the application has checked is not refreshed.
+ * Keeps MikroORM's optimistic locking (`lockVersion`) working across a locked call. Before a locked method runs, the library refreshes the
+ * entities that were loaded earlier. A refreshed version would hide a conflict, so a version that the application has checked is not
+ * refreshed.
  *
- * Suppose that a request has loaded version 1, and another writer stores version 2 before the call gets its lock:
- * - If the request has checked the version before the call, the entity stays at version 1. Its next update fails with
- *   `OptimisticLockError`.
- * - If the locked method checks for version 1, the check fails. If the request has changed the entity without a flush, the call fails.
- * - Otherwise the method sees version 2, and its update succeeds. If it only reads the entity, the library restores version 1 afterwards,
- *   so the request's own flush fails, as it would without the lock.
+ * Suppose that a request has loaded version 1 of an entity, and another writer stores version 2 before the lock is taken:
+ * - If the request has already checked the version, the entity stays at version 1. Its next update fails with `OptimisticLockError`.
+ * - If the locked method checks for version 1, that check fails.
+ * - If the request has changed the entity without a flush, the locked call fails.
+ * - Otherwise the method sees version 2, and can update the entity.
+ * - If the method only reads the entity, the library restores version 1 afterwards. An update by the request then fails, as it would
+ *   without the lock.
  *
- * The protection ends when the entity gets a new version: by its own update, by `em.refresh()`, or on MikroORM 7 sometimes by `em.find()`.
- * A rollback brings back the old version and its protection.
+ * A check protects the entity only until the entity gets a new version: from its own update, from `em.refresh()`, or on MikroORM 7
+ * sometimes from `em.find()`. A rollback brings back the old version, and the protection with it.
  */
 import { LockMode, OptimisticLockError, type ChangeSet, type LockOptions } from '@mikro-orm/core';
 import { isInsideLock } from '../../../transactions/state/transaction.js';

@@ -52,8 +52,8 @@ export function reportUses(entity: object, listener: UseListener): void {
 type Descriptor = TypedPropertyDescriptor<unknown>;
 
 /**
- * A cache, per property, of the last descriptor that was wrapped and of its wrapper. Entities share the wrapper, which saves two functions
- * per entity and property.
+ * Caches the getter and setter that track a property, so that entities can share them instead of getting two new functions each. Each value
+ * is a pair: the original descriptor that was wrapped last, and the tracking descriptor that replaces it.
  */
 const wrappers = new WeakMap<EntityProperty, readonly [Descriptor | undefined, Descriptor]>();
 
@@ -93,8 +93,8 @@ function wrapperOf(property: EntityProperty, own: Descriptor | undefined): Descr
     report?.listener(report.entity, property, false);
     if (report && own?.writable === true) return void (report.values[name] = value);
     if (own !== undefined) return own.set?.call(this, value);
-    // The entity had no such property of its own. So the wrapper is removed, the assignment creates a plain property or calls the setter of
-    // the class, and the result is wrapped again.
+    // Before the library added this tracking setter, the entity had no own property of this name. So the setter removes itself, and repeats
+    // the assignment, which now creates a plain property or calls the setter of the class. Then tracking is installed again.
     Reflect.deleteProperty(this, name);
     Reflect.set(this, name, value);
     wrapProperty(this, property);

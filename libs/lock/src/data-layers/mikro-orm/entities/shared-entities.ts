@@ -1,14 +1,17 @@
 /**
- * MikroORM's collections, cascades and `===` need one object per row. So a call with `transaction: true` has the objects of its caller,
- * as in `em.transactional()`, and three rules make that safe:
+ * Lets a method with `transaction: true` use the same entity objects as the code that calls it, as `em.transactional()` does. MikroORM's
+ * collections, cascades and `===` need one object per row. Three rules make the sharing safe:
  *
- * 1. **Before the method runs, the objects get what other writers have stored** (`refresh/`).
- * 2. **After a rollback, they lose the call's changes** (`entity-snapshot.ts`), or the next flush would store those without a lock. They
- *    keep what other tasks have changed meanwhile (`property-use-tracker.ts`, and {@link SharedEntities.settle}).
- * 3. **One call at a time uses them.** Other calls and flushes wait (`wait-for-entities.ts`), or they would store its changes.
+ * 1. **Before the method runs, the entities are updated with what other writers have stored** (`refresh/`).
+ * 2. **A rollback undoes the method's changes to the entities** (`entity-snapshot.ts`). Otherwise the next flush would store those changes
+ * without a lock. Changes by parallel code are kept (`property-use-tracker.ts`, and {@link SharedEntities.settle}).
+ * 3. **Only one locked call at a time uses the entities** (`wait-for-entities.ts`). Other locked calls and flushes wait, because they would
+ * store the first call's changes.
  *
- * Where sharing would do harm, a call is **alone**: it begins with an empty identity map, and may not change its caller's objects.
- * {@link ALONE} lists those cases. Either way, the caller gets the call's other entities afterwards (`entity-hand-over.ts`).
+ * Where sharing would do harm, the method runs **alone**: it begins with an empty identity map, and may not change the calling code's
+ * entities. {@link ALONE} lists those cases.
+ *
+ * In both cases, the calling code afterwards gets the entities that the method has loaded or created (`entity-hand-over.ts`).
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
@@ -81,7 +84,7 @@ interface Use {
  */
 export class SharedEntities implements CallSurroundings {
   private readonly calls = new AsyncLocalStorage<CallEntities | undefined>();
-  /** For each entity, the locked calls that have used it, and whose callers had loaded it. Some of those calls may have ended. */
+  /** For each entity, the locked calls that share it with the code that has called them. The list may include calls that have ended. */
   private readonly users = slotOf<readonly CallEntities[]>();
   /** Number of running calls that share entities. While it is 0, no flush has to wait. */
   private sharing = 0;
@@ -105,8 +108,9 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /**
-   * Runs a transactional call, and keeps or undoes its changes to entities afterwards. `work` includes the begin and end of the call's
-   * transaction or savepoint.
+   * Runs a call with `transaction: true`. Afterwards, it keeps the call's changes to entities, or undoes them if the call was rolled back.
+   *
+   * @param work - begins the call's transaction or savepoint, runs the method, and commits or rolls back
    */
   async run<T>(
     caller: EntityManager,
@@ -133,8 +137,8 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /**
-   * Creates the entity tracking for a new locked call. It first waits until no other locked call uses the entities of `caller`, even one
-   * with another lock key, because both would change the same objects.
+   * Creates the entity tracker for a new locked call. If the new call is to share the entities of `caller`, it first waits until no
+   * parallel locked call uses them. It waits even for a call with another lock key, because both would change the same objects.
    *
    * Ordinary queries don't wait like this. {@link settle} handles their changes.
    */
@@ -219,9 +223,10 @@ export class SharedEntities implements CallSurroundings {
   }
 
   /**
-   * Makes a flush wait until no parallel locked call uses its entities.
+   * Makes a flush wait until no parallel locked call uses the entities of the flushing entity manager.
    *
-   * @throws {LockConfigurationError} the flush would wait for ever, or lose a change.
+   * @throws {LockConfigurationError} the flush and such a call may be deadlocked. Or code has changed an old object value, such as JSON,
+   *   that a locked call has since replaced in its entity, so the flush would miss that change.
    */
   beforeFlush({ em, uow }: FlushEventArgs): Promise<void> | undefined {
     checkReplaced(em.getUnitOfWork(false).getIdentityMap());
@@ -321,9 +326,9 @@ export class SharedEntities implements CallSurroundings {
           before.restore();
           continue;
         }
-        // Decides whether the property was set by a query or by an assignment. A query usually gives itself away by updating the entity's
-        // snapshot. But `em.refresh()` may just discard a change. So a property that is back at its stored value is attributed to a query,
-        // too.
+        // Decides whether the property was set by a query or by an assignment. A query usually also updates the entity's snapshot, which
+        // `isRead` detects. But `em.refresh()` may just discard an unflushed change, and leave the snapshot as it is. So a property that is
+        // back at its stored value is attributed to a query, too.
         const isQuery = isRead || (holders.length > 0 && isAsStored(holders[0].caller, before));
         // A query has changed a property of an entity that a parallel locked call (`holder`) is using. The change is undone in two cases:
         // - The query has brought back an outdated value.

@@ -17,13 +17,13 @@ import { isWriting } from './flush-tracker.js';
 const [nextTick, pause] = [setImmediate, setTimeout];
 
 /**
- * Waits for another locked call to end, because the running code needs entities that this other call is using. Resolves to true when it has
- * ended. Gives up, and resolves to false, if the two may be deadlocked:
+ * Waits for another locked call to end, because the running code needs entities that this other call is using. Resolves to true when the
+ * other call has ended. Gives up, and resolves to false, if the two may be deadlocked:
  *
  * - The other call waits for a lock that the running code holds.
  * - A query of the other call waits for a row that the transaction of `em` has locked.
- * - The other call has spent half of its `waitTime` waiting for some other lock, whose holder may in turn wait for us. This applies only if
- *   `waiter` is 'call', because a call can go on with an empty identity map, and a flush can't.
+ * - The other call has spent half of its `waitTime` waiting for some lock, whose holder may be waiting for the running code. A flush
+ *   doesn't give up for this reason, because it would have to fail. A locked call does, because it can go on with an empty identity map.
  *
  * A deadlock goes unnoticed if the other call's method awaits the running code. So a long wait logs a warning.
  */
@@ -92,8 +92,10 @@ async function blocksLockedCall(em: EntityManager): Promise<boolean> {
 }
 
 /**
- * Waits for the running flushes of these entities, because MikroORM leaves an entity out of a second flush meanwhile. It polls, because a
- * failed flush has no event. Resolves to false if it gives up, or if it is called from a hook of such a flush.
+ * Waits until no flush is writing these entities, because MikroORM would leave them out of a second flush meanwhile. It polls, because
+ * MikroORM emits no event when a flush fails.
+ *
+ * Resolves to true once the flushes have ended. Resolves to false if it gives up, or if it is called from a hook of such a flush.
  *
  * @param mayBlock - whether the running code has a transaction, whose row locks may block the flush. If so, the wait gives up after 30
  *   seconds.

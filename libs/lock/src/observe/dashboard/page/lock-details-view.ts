@@ -118,8 +118,8 @@ function holderSentence({ trouble, holders, holds, usualHold }: LockRow): Templa
   const others =
     holders.length > 1 ? ` It shares the lock with ${count(holders.length - 1, 'other call')}.` : '';
   /**
-   * Whether the page's timeline has a row for the holder. That row says whether the holder's process is alive, except on phones, where it
-   * is too narrow. So if there is a row, the text below gets the class `phone`, and repeats that information only on phones.
+   * Whether the page's timeline has a row for the holder. That row already says whether the holder's process is alive, but on phones it has
+   * no room for that. So if there is a row, the same information below gets the CSS class `phone`, which shows it only on phones.
    */
   const hasRow = holds.length > 0;
   const since = held === undefined ? ' holds it' : html` has held it for <b>${duration(held)}</b>`;

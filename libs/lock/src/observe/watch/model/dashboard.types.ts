@@ -60,14 +60,14 @@ export interface Overview {
 }
 
 /**
- * What a server knows about other servers if its strategy can't query them.
- * - `slow locks`: it sees their locks that are held or awaited for seconds, but no short waits and no history.
+ * How much a server can see of other servers' locks, if its strategy has no way to query those servers.
+ * - `slow locks`: it sees the locks that they hold or wait for during several seconds. It sees no short waits and no history.
  * - `this server`: it sees only the locks that its own calls use.
  */
 export type Coverage = 'slow locks' | 'this server';
 
 export interface StoreState {
-  /** "Redis", "PostgreSQL", "memory". */
+  /** The name of the lock store, such as "Redis", "PostgreSQL" or "memory". */
   readonly name: string;
   readonly isAvailable: boolean;
   /** How many milliseconds the store took to respond. */
@@ -150,7 +150,7 @@ export interface TemplateRow {
   readonly leader?: string;
 }
 
-/** A job: `@ExclusiveJob`, or a method that skips when it is busy. */
+/** The dashboard's row for one job. A job is an `@ExclusiveJob`, or any locked method that skips its work if the lock is busy. */
 export interface JobRow {
   readonly strategy: string;
   /** The job's key template. For a job that has a `schedule`, this is the key itself. */
@@ -216,7 +216,10 @@ export interface LockDetails {
   readonly siblings: readonly Sibling[];
   /** Whether the dashboard may release the lock. */
   readonly mayRelease: boolean;
-  /** How else the lock can be released: with the CLI, or only with `LockService.forceRelease()`. */
+  /**
+   * How an operator can release the lock outside the dashboard: with the CLI (`command`), or only from code, with
+   * `LockService.forceRelease()`. Absent if the strategy can't release locks by force.
+   */
   readonly releasedBy?: 'command' | 'forceRelease';
 }
 

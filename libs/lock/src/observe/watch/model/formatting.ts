@@ -146,8 +146,8 @@ export function troubleHeadlineOf(locks: readonly Lock[]): Headline | undefined 
   if (worst?.trouble === undefined) return undefined;
   const { mood, answer } = lockHeadlineOf(worst);
   const calls = waitingBehind(worst, locks);
-  // A stuck lock may also use up the database connection pool, and the headline can name only one of the two problems. This is true if it
-  // should name the calls that wait for the lock. That is so if there are such calls, and the full pool has not harmed any call yet.
+  // A stuck lock can do two kinds of harm: calls wait for it, and it may use up the database connection pool. The headline names only one.
+  // This picks the waiting calls if there are any, and no call has yet gone without a connection.
   const hasOwnVictims = worst.trouble === 'stuck' && calls > 0 && worst.starves?.calls === 0;
   const starvation =
     worst.trouble === 'stuck behind' || hasOwnVictims ? undefined : starvationText(worst, locks);

@@ -250,9 +250,9 @@ function holdersOf({
   );
   const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
-      // Keeps only the calls that still hold the lock. A report that was read from the store (`isNotice`) is some seconds old, so its
-      // holder may have finished. Drop such a holder if the store says that the lock is free, or if a newer holder (with a higher `token`)
-      // is known.
+      // Keeps only the calls that still hold the lock. A report with `isNotice` was written to the store some seconds ago, so its holder
+      // may have finished since. Such a holder is dropped if the store says that the lock is free. It is also dropped if another holder has
+      // a higher fencing token (`token`), and so got the lock later.
       .filter(
         ({ isLost, token }) =>
           !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
@@ -296,12 +296,12 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entries = storeState?.waiters ?? [];
   if (!hasPeers) {
     const here = [...calls.values()].flat();
-    // The number of waiting calls that the processes have reported themselves. The store lists those calls too, at the end of its list. So
-    // this many items are cut from that list below, or the calls would be shown twice. The counter `waiting` is used because a report's own
-    // list stops at a hundred calls.
+    // Counts the waiting calls that the processes have reported. The store's list of waiters ends with the same calls. So this many items
+    // are cut from its end below, or those calls would be shown twice. The count comes from the field `waiting`, because a report lists at
+    // most a hundred calls.
     const own = sum([...reports.values()].map(({ waiting }) => waiting));
-    // The `slice` below drops as many waiters from the store's list as the processes have reported. Outdated reports can make that number
-    // too high. So always keep the store's first waiter if its process has reported no waiter itself.
+    // The `slice` below drops as many waiters from the store's list as the processes have reported. If a report is outdated, that could
+    // drop too many. So the store's first waiter is always kept if its own process has reported no waiter.
     const first = processOf(entries.at(0) ?? '', false);
     const isMissing = first !== undefined && !here.some(({ process }) => isSameProcess(process, first));
     const others = entries.slice(0, Math.max(Number(isMissing), entries.length - own)).map((name) => {
@@ -324,8 +324,9 @@ function queueOf({ processes, reports, storeState, hasPeers }: LockViewParts): r
   const entriesOf = new Map<string, number>();
   for (const { name, isOne } of queue)
     entriesOf.set(name, (entriesOf.get(name) ?? 0) + (isOne ? 1 : Infinity));
-  // Finds the calls that are still waiting, although they have left the store's queue. Redis can grant a lock to a group of calls from one
-  // process, which then run one after another. Those calls get the lock next, so they are listed first.
+  // Finds the calls that are still waiting, although the store's queue no longer lists them. `redisLock()` can grant a lock to several
+  // calls of one process as a group. They leave the queue together, and then run one after another. They get the lock next, so they are
+  // listed first.
   const granted = [...calls].flatMap(([name, waiting]) => {
     return waiting.splice(0, Math.max(0, (reports.get(name)?.waiting ?? 0) - (entriesOf.get(name) ?? 0)));
   });
@@ -426,8 +427,9 @@ export function rateOf({ taken }: Steps): number {
 }
 
 /**
- * How fast a lock's queue is moving, in calls per second that have got the lock since the oldest waiting call arrived. `rateOf` would give
- * too low a number, because its average over 35 seconds includes the idle time before a burst of calls.
+ * Returns how fast a lock's queue is moving, in calls per second. It looks only at calls that have released the lock since the oldest
+ * waiting call arrived. A plain average over 35 seconds (`rateOf`) would be too low, because it includes the idle time before a burst of
+ * calls.
  *
  * Returns 0 while the queue is stalled. Returns undefined if there is no queue, or if the recorded calls don't reach back far enough.
  */

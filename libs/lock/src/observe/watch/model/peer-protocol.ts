@@ -167,8 +167,8 @@ export interface KeysAnswer extends Answer {
    */
   readonly strategy?: string;
   /**
-   * The number of keys that the process has held for a long time, but has left out of its reports to the store, whose number is limited.
-   * Absent if the store can list all locks by itself, and in a direct response to a query.
+   * How many keys the process has held for seconds, but has not reported to the store. A process may write only a limited number of
+   * reports. Absent if the store can list all locks by itself. Also absent in a direct response to another process.
    */
   readonly unreportedHolds?: number;
   /**

@@ -8,10 +8,13 @@ import { HELD_AT_LEAST } from '../../../contracts/lock-strategy.js';
 import type { LockView } from './lock-view.js';
 import { wasReleased } from './formatting.js';
 
-/** A holder counts as stuck once it has had its lock for longer than this, and for more than three times the lock's normal holding time. */
+/**
+ * A lock can be reported as stuck only once its holder has had it for longer than this. The holder must also have had it for more than
+ * three times the normal holding time.
+ */
 export const MIN_STUCK_MS = 30_000;
 const STUCK_FACTOR = 3;
-/** A lock counts as crowded when calls wait longer than this, and more than twice the lock's normal holding time. */
+/** A lock's queue is reported as "crowded" only once its longest wait exceeds this time, and also twice the lock's normal holding time. */
 export const MIN_CROWDED_MS = 1_000;
 const CROWDED_FACTOR = 2;
 const RANKS: readonly LockTrouble[] = ['stuck', 'stuck behind', 'lost', 'crowded'];
@@ -169,9 +172,9 @@ function isStuck(view: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
   if (view.isLed === true) return false;
   if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
-  // Estimates for how long a call on another server has held the lock. Some strategies don't record that: `quorumLock()`, and
-  // `typeormLock()` on MySQL and MariaDB. The estimate is the time for which other calls have been failing to get the lock. Skipped runs of
-  // jobs are ignored here.
+  // Estimates for how long a call on another server has held the lock, in case the store doesn't know. `quorumLock()` doesn't record that
+  // time, and neither does `typeormLock()` on MySQL and MariaDB. The estimate (`unchanged`) is for how long other calls have been failing
+  // to get the lock. A job that skips its run doesn't add to the estimate.
   const unserved = rate > 0 ? 0 : Math.min(longestWait(waiters), ...past.map(({ to }) => to));
   const unchanged = Math.max(refusedFor, unserved);
   const held = Math.min(...holders.map((holder) => holder.held ?? unchanged));

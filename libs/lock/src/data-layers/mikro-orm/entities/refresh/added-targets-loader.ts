@@ -59,8 +59,11 @@ export async function loadAddedTargets(em: EntityManager, gains: readonly AddedT
 }
 
 /**
- * Chooses the `fields` and `exclude` for loading entities that another writer has added to a relation. They come from the query that
- * populated the relation. If no query did, they come from the load of `model`, an entity that was in the relation before.
+ * Chooses which columns (`fields` and `exclude`) to load for entities that another writer has added to a relation. Normally, those are the
+ * columns of the query that loaded the relation.
+ *
+ * If no query has populated the relation, the application may have loaded an earlier target (`model`) separately, as with
+ * `Reference.load()`. The columns of that load are used then.
  */
 function sourceOf({ relation, model }: AddedTargets): Columns {
   return (!isPopulated(relation) && model && requestedColumnsOf(model)) || relation.load;

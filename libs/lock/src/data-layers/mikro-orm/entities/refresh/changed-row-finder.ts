@@ -53,7 +53,11 @@ export class ChangedRowFinder {
   private readonly isNullUndefined: boolean;
   private converter: EntityManager | undefined;
 
-  /** @param entities - the entities to check. Each must be loaded, and already stored in the database. */
+  /**
+   * Groups the entities by class, schema and loaded columns, so that each group's rows can be read with one query.
+   *
+   * @param entities - the entities to check. Each must be loaded, and already stored in the database.
+   */
   constructor(
     private readonly em: EntityManager,
     entities: readonly object[],
@@ -80,8 +84,9 @@ export class ChangedRowFinder {
     if (knownValueOf(entity, column) !== undefined) return true;
     if (column.lazy === true || (column.persist === false && !column.formula)) return false;
     if (mayBePartlyNull(column)) return !unloadedPropertiesOf(entity).includes(column.name);
-    // MikroORM's list of loaded properties is unreliable for formula columns: a joined query lists every formula, even one that it hasn't
-    // selected. So a formula is treated as loaded only if the whole entity is loaded.
+    // With MikroORM's option `forceUndefined`, a NULL column is undefined too, so this asks MikroORM's list of loaded properties. That list
+    // is unreliable for formulas: a joined query lists even those that it hasn't selected. So a formula is treated as loaded only if the
+    // whole entity is loaded.
     if (this.isNullUndefined && loadedNamesOf(entity).has(column.name))
       return !column.formula || unloadedPropertiesOf(entity).length === 0;
     const isComputed = column.formula ?? column.generated ?? (column.defaultRaw ?? 'null') !== 'null';
@@ -209,8 +214,9 @@ export class ChangedRowFinder {
     for (const batch of groupBy(entities, metaOf)
       .flatMap((group) => groupBy(group, schemaOfRow))
       .flatMap(chunksOf)) {
-      // If a filter lacks its arguments, `applyFilters()` throws, and these entities are not checked. That is safe: the application then
-      // has to pass the arguments with each query, so its queries go to the database, and never get a hidden entity from the identity map.
+      // `applyFilters()` throws if a MikroORM filter has no arguments set on the entity manager. These entities are then skipped, which is
+      // safe. The application must pass the arguments with each query in that case. Such a query goes to the database, so it can't get a
+      // filtered-out entity from the identity map.
       const condition = await em
         .applyFilters(nameOf(metaOf(batch[0])), {}, filters as never, 'read')
         .catch(() => undefined);

@@ -26,7 +26,11 @@ export class CollectionRefresh {
   readonly incomplete = new Set<Collection<object>>();
   readonly gains: AddedTargets[] = [];
 
-  /** @param hasChanged - whether another writer has changed or deleted the row of an item */
+  /**
+   * Creates the object that brings the loaded collections of `em` up to date for one locked call.
+   *
+   * @param hasChanged - tells whether another writer has changed or deleted the row of a collection's item
+   */
   constructor(
     private readonly em: EntityManager,
     private readonly merge: EntityMerger,
@@ -64,9 +68,9 @@ export class CollectionRefresh {
           new Set(loadRecordOf(owner, property.name)?.found),
         ];
         const collection = Reflect.get(owner, property.name) as Collection<object>;
-        // Whether an item has left the collection through another writer's change that the loaded columns don't show. That writer may have
-        // changed an unloaded column, or another row that the collection's condition refers to. This is assumed if the item matched the
-        // condition at first, and this request hasn't written the item.
+        // Handles an item that the reloaded collection no longer has, although the item's loaded columns are unchanged. Another writer may
+        // have changed an unloaded column, or another row that the collection's condition refers to. This function assumes such a change if
+        // the first load found the item, and this request hasn't flushed the item since.
         const isChangedUnseen = (item: object): boolean =>
           atLoad.has(item) &&
           !flushed.has(item) &&

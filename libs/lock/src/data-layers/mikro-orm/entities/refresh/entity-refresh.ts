@@ -51,7 +51,9 @@ export class EntityRefresh {
   private readonly merge: EntityMerger;
 
   /**
-   * @param em - the locked method's entity manager, which has the entities that were loaded before the lock
+   * Creates the object that updates the entities which were loaded before a lock, so that the locked method sees current data.
+   *
+   * @param em - the locked method's entity manager, which has those entities
    * @param quietly - runs work with change tracking off, so that the refresh's changes to entities aren't mistaken for the application's
    */
   constructor(
@@ -153,9 +155,10 @@ export class EntityRefresh {
   }
 
   /**
-   * Applies MikroORM's filters, such as a soft delete, to the relations that seem to have changed. If a filter hides a relation's target,
-   * MikroORM loads the relation as null, although the row has a foreign key. The refresh must do the same: an empty relation stays empty,
-   * and an optional relation becomes empty.
+   * Corrects the list of changed rows for MikroORM's filters, such as a soft delete.
+   *
+   * If a filter hides a relation's target, MikroORM loads the relation as null, although the row has a foreign key. So for a hidden target,
+   * a relation that is already empty is not treated as changed. A relation that had a target becomes null, if it is nullable.
    */
   private async withoutFiltered(
     changes: readonly ChangedRow[],
@@ -216,7 +219,7 @@ export class EntityRefresh {
           });
       }
       recordReplaced(before);
-      // `lent` lists the refreshed values that get their old value back after the locked call:
+      // Some refreshed values are only for the locked method, and get their old value back afterwards. `lent` collects them:
       // - The version, because a newer version would hide a conflict from the application's optimistic lock.
       // - A relation that was empty, if its original query can't be repeated. That query's condition may have left it empty on purpose.
       if (isVersion(name) || (load?.isUnknown === true && model === undefined))

@@ -41,9 +41,9 @@ export function recordJoins(builder: {
       const exclude = leftOut
         .filter((each) => each.startsWith(`${path}.`) && !joins.some((join) => join.path === each))
         .map((each) => hint.field + each.slice(path.length));
-      // The rest of this callback describes how the join has loaded its relation, so that a locked call can repeat the load. `isPlain`
-      // leaves out nested joins that have a condition, because those get a record of their own. `filters` is false, because a query builder
-      // applies no filters by itself.
+      // The rest of this callback describes how the join has loaded its relation, so that a locked call can repeat the load.
+      // - `isPlain` leaves out nested joins that have a condition, because each of those is described separately.
+      // - `filters` is false, because a query builder doesn't apply MikroORM's filters by itself.
       const isPlain = ({ field }: typeof hint): boolean =>
         joins.every(
           (each) => !each.path.startsWith(`${path}.${field}`) || (each.where && isBlank(each.where)),

@@ -1,13 +1,19 @@
 /**
- * Records the options with which each relation was loaded, so that a locked call can reload the relation in the same way. Otherwise the
- * call couldn't tell a row that another writer has added from a row that the caller's condition has left out. `../../patches.ts` reports
+ * Records the options with which each relation was loaded, so that a locked call can reload the relation in the same way. Without them, the
+ * call couldn't tell a row that another writer has added from a row that the original condition has left out. `../../patches.ts` reports
  * each load, and `relation-reader.ts` repeats it.
  *
- * Limits:
- * - A reload uses the first load's filters, `populateWhere` and `schema`, but not every filter can be applied again.
+ * A reload uses the first load's filters, `populateWhere` and `schema`. It has two limits:
+ * - Not every filter can be applied again.
  * - If a query builder's `orderBy()` has sorted a collection, new rows go to the end.
- * - A load can't be repeated if it had a limit, raw SQL on MikroORM 6, or a query builder whose join is filtered, grouped or goes through a
- *   subquery. Reading that collection throws a `LockConfigurationError`, except by `order.items[0]` and `order.items.getItems(false)`.
+ *
+ * These loads can't be repeated at all:
+ * - A load with a `limit`.
+ * - A load with raw SQL, on MikroORM 6.
+ * - A query builder's join that is filtered, grouped or goes through a subquery.
+ *
+ * If the locked method reads such a collection, it gets a `LockConfigurationError`. Reads like `order.items[0]` and
+ * `order.items.getItems(false)` escape that check.
  */
 import { isDeepStrictEqual } from 'node:util';
 import { Utils, type Collection, type EntityManager, type EntityProperty } from '@mikro-orm/core';
@@ -202,8 +208,9 @@ export function recordPopulate(
     const earlier = loadRecordOf(entity, name)?.load;
     const isFirst = earlier === undefined;
     if (!isCollection(value)) {
-      // Records how this to-one relation is loaded, so that a locked call can repeat the query. If the relation is empty, an earlier
-      // query's filters or condition may have hidden its target. The record then keeps those filters and that condition.
+      // Records how this to-one relation is loaded, so that a locked call can repeat the query. If an earlier query has loaded the relation
+      // too, and it is empty, that query's filters or `where` may have hidden the target. So the new record keeps the earlier filters and
+      // `where`.
       const latest = !isFirst && !value ? { ...load, filters: earlier.filters, where: earlier.where } : load;
       if (isFirst || ref === undefined) made.set(recordLoad(entity, name, latest), entity);
     } else if (options.refresh === true || !value.isInitialized(ref === undefined)) {
@@ -282,9 +289,10 @@ export function columnsBelow(columns: Columns, relation: string): Columns {
 
 /**
  * Records which columns `Reference.load()` or `init()` has requested for an entity that was already loaded, such as a book's author. If
- * another writer gives the book a new author, a locked call loads the same columns for the new one.
+ * another writer later gives the book a new author, a locked call loads the same columns for the new author.
  *
- * If two requests differ, neither is used. The new author then gets the columns that the old one has.
+ * If two loads of the same author request different columns, both requests are ignored. The new author then gets the columns that the old
+ * author has.
  */
 export function recordTargetLoad(target: object, { fields, exclude }: Columns = {}): undefined {
   const columns = isLoaded(target) ? { fields, exclude } : {};

@@ -57,7 +57,11 @@ export class OutdatedValues {
     this.frozen.push({ entity, reason, keys, data: dataOf(this.em, entity) });
   }
 
-  /** @throws {LockConfigurationError} the locked method has changed one of the outdated values that were passed to {@link freeze}. */
+  /**
+   * Checks that the locked method has not changed any value that {@link freeze} has marked as outdated.
+   *
+   * @throws {LockConfigurationError} the method has changed such a value.
+   */
   check(): void {
     for (const { entity, reason, keys, data } of this.frozen) {
       const key = differences(this.em, entity, data, dataOf(this.em, entity)).find(
@@ -103,8 +107,8 @@ export function guardIncomplete(
 }
 
 /**
- * The old object values, such as JSON, that a locked call has replaced in each entity with newer ones from the database. The application
- * may still hold the old objects after the call.
+ * When a locked call refreshes an entity, it may replace an object value, such as JSON, with a newer one from the database. This map keeps
+ * the old objects of each entity. The application may still refer to one, and a change to it would never be stored.
  */
 const replaced = new WeakMap<object, readonly SavedProperty[]>();
 /** Whether any object value has ever been replaced. While this is false, flushes skip the loop in {@link checkReplaced}. */

@@ -26,7 +26,12 @@ export class OwnCollections {
   private readonly replaced: Collection<object>[] = [];
   private isOver = false;
 
-  /** @param isChosen - for each collection that the caller has loaded, whether it has only some of its items, as after `populateWhere` */
+  /**
+   * Wraps `populate` in the entity loader of the locked method, so that a query of the method can get a fresh collection in place of one
+   * that was loaded before the lock.
+   *
+   * @param isChosen - for each collection that was loaded before the lock, whether it has only some of its items, as after `populateWhere`
+   */
   constructor(
     em: EntityManager,
     private readonly isChosen: ReadonlyMap<Collection<object>, boolean>,
