@@ -51,7 +51,8 @@ export const KEYLESS_HOLDER =
  * Returns advice if a slow wait is caused by a transaction that doesn't use this library, such as an import. `typeormLock()` can lock a
  * table row for a key, and any other transaction can lock that row too.
  *
- * The key may even look free then, because MariaDB shows a key's holder only once that holder has got the row.
+ * The locked call that waits for the row may be listed as the key's holder. MariaDB lists it only once it has the row, so there the key
+ * looks free.
  */
 export function adviceOnKeyless(
   { strategy, request }: KeyRequest,

@@ -125,8 +125,9 @@ export class StartHookReplay {
     for (const query of this.setters) {
       const [names, functions] = [await context.namesOf(query), functionsCalledBy(query[0])];
       const catalog = names.length === 0 && functions.length > 0 ? await context.askCatalog() : undefined;
-      // The transaction's start hook has called a stored function for another purpose than to change a setting. That function may write
-      // rows, so the hook must not run a second time for a nested call.
+      // An application's hook for the start of a transaction, such as TypeORM's `afterTransactionStart`, usually runs again for a nested
+      // call, to set that call's tenant. But this hook has called a stored function that changes no setting, and may write rows. Returning
+      // undefined keeps it from running again.
       if (functions.some((name) => catalog?.has(name))) return undefined;
       for (const name of names) setsTenant ||= (await context.useOf(name)) !== undefined;
     }
