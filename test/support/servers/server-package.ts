@@ -146,7 +146,7 @@ export function canStart(kind: ServerKind): boolean {
 /** Each server is tried once per test file, because a failed installation takes long. */
 const demanded = new Set<ServerKind>();
 
-/** Only in a run of named files, because `global-setup.ts` and `provide-all.ts` install the servers of a whole tier beforehand. */
+/** Only in a run of named files, because `global-setup.ts` and the other setup files of Jest install the servers of a whole tier beforehand. */
 function installOnDemand(kind: ServerKind): void {
   if (process.env.TESTS_INSTALL_SERVERS !== 'true' || demanded.has(kind)) return;
   demanded.add(kind);
