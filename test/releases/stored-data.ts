@@ -12,7 +12,7 @@ export const RELEASES = [
   'preview-4',
   '0.2.0',
   '0.3.0',
-  '0.15.0',
+  '0.16.0',
 ] as const;
 
 export const LAST_RELEASE = RELEASES[RELEASES.length - 1];
@@ -49,7 +49,7 @@ const CHANGES: Readonly<Record<Release, Pick<Support, 'commit'> & Partial<Suppor
   'preview-4': { commit: 'c32f39a', lockTable: 4, orms: ['mikro-orm', 'sequelize'] },
   '0.2.0': { commit: '401c7e78', lockTable: 5, jobRecords: 1 },
   '0.3.0': { commit: '4c344d34', lockTable: 6 },
-  '0.15.0': { commit: '465f8373', lockTable: 5 },
+  '0.16.0': { commit: '72290a07', lockTable: 5 },
 };
 
 /** What each release runs on, and which tables it has there. */
