@@ -70,7 +70,7 @@ export interface LockBusyDetails extends LockErrorContext {
   /** A description of the call that holds the lock, if the strategy knows it. */
   readonly holder?: string;
   /**
-   * Set if nobody can take the lock because the store has lost its data, and an earlier holder may still be running. The value is the
+   * Set if the store rejects every call because it has lost its data, and an earlier holder may still be running. The value is the
    * remaining time of that grace period, in milliseconds.
    */
   readonly remainingGracePeriod?: number;
@@ -90,12 +90,12 @@ export class LockBusyError extends LockError {
   /** A description of the call that holds the lock, such as `process 4711 on web-1`, if the strategy knows it. */
   readonly holder: string | undefined;
   /**
-   * @internal Set if the lock is busy only because its store has restarted. The store then grants the lock to nobody for a while, because
+   * @internal Set if the lock is busy only because its store has restarted. The store then makes every call wait for a while, because
    * an earlier holder may still be running.
    */
   declare readonly isGracePeriod?: true;
   /**
-   * @internal Milliseconds for which the store still grants the lock to nobody, because it has restarted and an earlier holder may still be
+   * @internal Milliseconds for which the store still makes every call wait, because it has restarted and an earlier holder may still be
    * running. Not enumerable, so it stays out of the error's JSON.
    */
   declare readonly remainingGracePeriod?: number;

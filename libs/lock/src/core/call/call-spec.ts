@@ -24,7 +24,7 @@ export interface CallSpec {
   /** Present for a method with `batch`, whose call may share a run with other calls. */
   readonly batch?: BatchPart;
   /**
-   * Where the event comes from, if the locked method is an event handler. Nobody retries a failed event, so such a call may wait longer.
+   * Where the event comes from, if the locked method is an event handler. Its sender won't retry the event, so the call may wait longer.
    */
   readonly eventSource?: EventSource | undefined;
   /**

@@ -35,7 +35,7 @@ const MAX_POLL_GAP_MS = 300;
 const NEW_HOLDER_SHARE = 0.1;
 
 interface Contention {
-  /** Who holds the lock and who waits for it, according to the store. Undefined if the strategy can't tell, because it has no `inspect`. */
+  /** The lock's holders and waiters, as the store reports them. Undefined if the strategy can't tell, because it has no `inspect`. */
   readonly state: LockState | undefined;
   readonly queueLength: number;
   /** An upper bound for how many milliseconds the oldest holder has had the lock. Infinity if that is unknown. */

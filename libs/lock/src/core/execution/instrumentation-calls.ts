@@ -10,7 +10,7 @@ import { releaseLease, type StrategyLease } from '../../contracts/lock-strategy.
 /**
  * Acquires a lock inside `wait()`, a hook with which the application's `LockInstrumentation` can trace, repeat or time out the wait.
  *
- * A lock that the store grants but the hook doesn't return is released here, because nobody else would release it. That happens, for
+ * If the store grants a lock that the hook doesn't return, this code releases it, because the call never gets it. That happens, for
  * example, if the store grants the lock after the hook has timed out.
  */
 export async function waitInstrumented(
