@@ -15,15 +15,16 @@ const PROMISED = {
   'guides/own-data-layer': ['dataLayerTransactions('],
   'guides/tenants': ['onBegin: (tx)'],
   'guides/transactions': ['idle_in_transaction_session_timeout', 'idle_transaction_timeout', 'wait_timeout'],
+  production: [
+    '## Upgrade the library',
+    'SpeedUpDistributedLockRows1798329600000',
+    'FinishDistributedLockUpgrade1798156800001',
+    'CHANGELOG.md#older-lock-tables',
+  ],
   'reference/integrations': ['typeorm: false', 'sequelizeTransactions()'],
   rules: ['## 4. The method is one transaction', 'a failed query', '## 5. Take the lock first'],
   'stores/redis-lock': ['namespace'],
   troubleshooting: ['DELETE FROM distributed_lock', 'in the past'],
-  upgrading: [
-    'SpeedUpDistributedLock1798243200000',
-    'SpeedUpDistributedLockRows1798329600000',
-    'FinishDistributedLockUpgrade1798156800001',
-  ],
 };
 
 const read = (path: string) => readFileSync(join(ROOT, path), 'utf8');
