@@ -14,7 +14,7 @@ async function main(): Promise<void> {
   process.once('SIGTERM', () => void leave(143));
   const start = performance.now();
   const stores = new SceneStores();
-  // The live page keeps this address while the servers behind it change.
+  // The dashboard keeps this address while the servers behind it change.
   const balancer = await startLoadBalancer(shownServers);
   print(`Watch the buyers queue up: ${balancer.url}/locks\n`);
   try {

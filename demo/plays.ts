@@ -4,7 +4,7 @@ import { type BatchSceneResult, runBatchScene } from './scenes/batch-scene.js';
 import { BATCH_CASES, type BatchCase, WEB_CASES, type WebCase } from './scenes/strategies.js';
 import { BUYERS, ITEMS, runWebScene, type WebSceneResult } from './scenes/web-scene.js';
 
-/** The servers of the current scene, whose locks the live page shows. */
+/** The servers of the current scene, whose locks the dashboard shows. */
 export const shownServers: string[] = [];
 
 function show(urls: readonly string[]): void {
@@ -51,7 +51,7 @@ export const batchPlay = new Play<BatchCase, BatchSceneResult>({
   cases: BATCH_CASES,
   concurrent: true,
   nameOf: ({ strategy }) => strategy,
-  // The live page shows the servers of `sqlLock()`, because every machine can play those.
+  // The dashboard shows the servers of `sqlLock()`, because every machine can play those.
   run: ({ strategy }, environment, onProgress) =>
     runBatchScene({
       ticks: TICKS,

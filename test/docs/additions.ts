@@ -28,12 +28,30 @@ export function addTo(module: string, additions: Additions<string>, files: reado
   let code = module;
   for (const list of LISTS) {
     for (const name of additions[list]) {
-      const longer = code.replace(new RegExp(`(${list}: \\[[^]*?),?\\s*\\](?=,?\\n)`), `$1, ${name}]`);
-      if (longer === code) throw new Error(`AppModule has no ${list}.`);
-      code = `import { ${name} } from './${fileAmong(files, name)}.js';\n${longer}`;
+      code = `import { ${name} } from './${fileAmong(files, name)}.js';\n${appendTo(code, list, name)}`;
     }
   }
   return code;
+}
+
+/** Adds the lists of the README's `AppModule` to those of the starter's, as the README says. */
+export function mergeInto(module: string, shown: string): string {
+  const imports = shown.match(/^import .* from '(?!@nestjs\/common).*\n/gm) ?? [];
+  const merged = LISTS.reduce((code, list) => {
+    const entries = patternOf(list).exec(shown)?.[1];
+    return entries === undefined ? code : appendTo(code, list, entries);
+  }, module);
+  return imports.join('') + merged;
+}
+
+function appendTo(module: string, list: string, entries: string): string {
+  if (!patternOf(list).test(module)) throw new Error(`AppModule has no ${list}.`);
+  return module.replace(patternOf(list), (_all, old: string) => `${list}: [${old}, ${entries}]`);
+}
+
+/** Finds a list of a module, and captures its entries. */
+function patternOf(list: string): RegExp {
+  return new RegExp(`${list}: \\[([^]*?),?\\s*\\](?=,?\\n)`);
 }
 
 /** The file of a page that exports a name. */

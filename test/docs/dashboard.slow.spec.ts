@@ -12,7 +12,7 @@ import * as auth from './usual-auth';
 const PAGE = 'docs/guides/dashboard.md';
 const load = loaderOf(PAGE, { './auth': auth });
 
-describe('the page about the live page', () => {
+describe('the page about the dashboard', () => {
   let redis: RedisServer;
   let app: INestApplication;
   const before = { ...process.env };

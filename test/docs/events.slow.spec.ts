@@ -42,7 +42,9 @@ describe('the page about events', () => {
       (await dataSource.query<{ balance: number }[]>('SELECT balance FROM booking ORDER BY position')).map(
         ({ balance }) => balance,
       );
-    const { controllers, providers } = metadataOf(PAGE, load);
+    const { controllers, providers: all } = metadataOf(PAGE, load);
+    // A gateway would open a port. `recipes.slow.spec.ts` runs it.
+    const providers = all.filter(({ name }) => name !== 'RoomsGateway');
 
     @Module({
       imports: [

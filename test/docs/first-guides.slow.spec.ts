@@ -20,10 +20,10 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { fileOf, tablesOf } from './additions';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGES = ['keys', 'waiting', 'after-the-commit', 'reservation'].map((name) => `docs/guides/${name}.md`);
-const load = loaderOf([...PAGES, WALK_THROUGH]);
+const load = loaderOf([...PAGES, README]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const classOf = (name: string) => load(`./${fileOf(name, PAGES)}`)[name] as Type<Methods>;
@@ -69,7 +69,7 @@ describe.each(['redisLock', 'sqlLock'])('the first guides, on two servers with %
       .then((lease) => work().finally(() => lease.release()));
 
   async function start(): Promise<INestApplication> {
-    const { imports = [], providers } = addedToWalkThrough(PAGES, load, postgres.url, {
+    const { imports = [], providers } = addedToReadme(PAGES, load, postgres.url, {
       strategy: strategy === 'sqlLock' ? sqlLock({ url: postgres.url }) : redisLock({ url: redis.url }),
       transactions: typeormTransactions(),
     });

@@ -8,7 +8,7 @@ import { DataSource } from 'typeorm';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { compiled, loaderOf, ROOT } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGE = 'docs/guides/repeated-requests.md';
 const BUYERS = 20;
@@ -21,9 +21,9 @@ describe('the idempotent order endpoint', () => {
 
   beforeAll(async () => {
     [redis, postgres] = await Promise.all([startRedis(), sharedPostgres()]);
-    const load = loaderOf([PAGE, WALK_THROUGH]);
+    const load = loaderOf([PAGE, README]);
     const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
-    const start = () => serverOf(addedToWalkThrough(PAGE, load, postgres.url, locks));
+    const start = () => serverOf(addedToReadme(PAGE, load, postgres.url, locks));
     // One after the other, because both synchronize the tables.
     apps = [await start(), await start()];
     await apps[0].get(DataSource).query(`INSERT INTO stock SELECT generate_series(1, 5), ${ITEMS}`);
@@ -120,11 +120,9 @@ describe('the idempotent order endpoint', () => {
 
   /** The page's application, after a reader has changed its code. */
   async function changedShop(database: SharedServer, changed: (code: string) => string) {
-    const load = loaderOf([PAGE, WALK_THROUGH], {}, (each) =>
-      compiled({ ...each, code: changed(each.code) }),
-    );
+    const load = loaderOf([PAGE, README], {}, (each) => compiled({ ...each, code: changed(each.code) }));
     const locks = { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
-    const app = await serverOf(addedToWalkThrough(PAGE, load, database.url, locks));
+    const app = await serverOf(addedToReadme(PAGE, load, database.url, locks));
     const purchases = app.get(
       load('./purchases.service')['PurchasesService'] as Type<{ buy(order: object): Promise<object> }>,
     );

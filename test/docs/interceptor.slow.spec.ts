@@ -13,7 +13,7 @@ import { DataSource } from 'typeorm';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGE = 'docs/guides/interceptor.md';
 
@@ -28,7 +28,7 @@ describe('the page about the interceptor', () => {
       strategy: redisLock({ url: redis.url }),
       transactions: typeormTransactions(),
     };
-    const metadata = addedToWalkThrough(PAGE, loaderOf([PAGE, WALK_THROUGH]), postgres.url, locks);
+    const metadata = addedToReadme(PAGE, loaderOf([PAGE, README]), postgres.url, locks);
     app = await NestFactory.create({ module: class {}, ...metadata }, { abortOnError: false });
     await app.listen(0, '127.0.0.1');
   });
@@ -39,6 +39,7 @@ describe('the page about the interceptor', () => {
 
   it('counts every parallel request, however it spells the id', async () => {
     const url = await app.getUrl();
+    await app.get(DataSource).query('INSERT INTO stock VALUES (1, 0)');
     const ids = Array.from({ length: 20 }, (_, place) => '1'.padStart(1 + (place % 4), '0'));
     const answers = await Promise.all(ids.map((id) => fetch(`${url}/restock/${id}`, { method: 'POST' })));
     expect(answers.map(({ status }) => status)).toEqual(ids.map(() => 201));

@@ -17,8 +17,8 @@ import { compiled, loaderOf, snippetsOf } from './page';
 import type { WalletsFile } from './wallets.worker';
 
 const PAGE = 'docs/guides/lock-a-row.md';
-const load = loaderOf(PAGE);
-const { Product } = load('./products') as { Product: Type<{ id: number; quantity: number }> };
+const load = loaderOf([PAGE, 'README.md']);
+const { Stock } = load('./sales') as { Stock: Type<{ id: number; quantity: number }> };
 const { Wallet, Wallets } = load('./wallets') as unknown as WalletsFile;
 const { Checkouts } = load('./checkouts') as {
   Checkouts: Type<{ checkOut(cartId: number, ids: unknown): Promise<void> }>;
@@ -62,7 +62,7 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
   const nextId = (): number => (last += 1);
 
   async function startServer(options: LockModuleOptions = { strategy: typeormLock() }) {
-    const entities = [Product, Wallet, Plan, Part, Slot, Purse];
+    const entities = [Stock, Wallet, Plan, Part, Slot, Purse];
     const db = await bench.openDataSource({ poolSize: 14, more: { entities, synchronize: true } });
     const { module, locks } = await startWithOrm(options, {
       providers: [...metadataOf(PAGE, load).providers, { provide: DataSource, useValue: db }],
@@ -146,9 +146,9 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
 
       it('lose both if the callers lock a mapped row', async () => {
         const product = nextId();
-        await (await startServer()).manager.insert(Product, { id: product, quantity: 1 });
-        const strategy = typeormLock({ resources: { product: Product } });
-        expect(await payOut(`product:${product}`, { strategy })).toEqual({
+        await (await startServer()).manager.insert(Stock, { id: product, quantity: 1 });
+        const strategy = typeormLock({ resources: { stock: Stock } });
+        expect(await payOut(`stock:${product}`, { strategy })).toEqual({
           found: undefined,
           stored: undefined,
         });
@@ -168,11 +168,11 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
       async function stock(ids: number[], quantity: number, options?: LockModuleOptions) {
         const server = await startServer(options);
         await server.manager.save(
-          Product,
+          Stock,
           ids.map((each) => ({ id: each, quantity })),
         );
         const quantities = async (): Promise<number[]> => [
-          ...new Set((await server.manager.findBy(Product, { id: In(ids) })).map((each) => each.quantity)),
+          ...new Set((await server.manager.findBy(Stock, { id: In(ids) })).map((each) => each.quantity)),
         ];
         return { ...server, checkouts: server.module.get(Checkouts), quantities };
       }
@@ -182,14 +182,14 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
         const { checkouts, byHand, quantities, manager } = await stock(ids, 12);
         // MariaDB would scan a table with few other rows, and then deadlock with the old server, as the guide says.
         await manager.insert(
-          Product,
+          Stock,
           range(1_000, 30_000).map((each) => ({ id: each, quantity: 0 })),
         );
         const other = (await startServer()).module.get(Checkouts);
         const old: Work = async (manager) => {
-          const rows = await manager.find(Product, { where: { id: In(ids) }, order: { id: 'ASC' }, lock });
+          const rows = await manager.find(Stock, { where: { id: In(ids) }, order: { id: 'ASC' }, lock });
           if (rows[0].quantity < 1) throw new Error('Sold out');
-          await manager.update(Product, ids, { quantity: rows[0].quantity - 1 });
+          await manager.update(Stock, ids, { quantity: rows[0].quantity - 1 });
         };
         const carts = () => [
           checkouts.checkOut(nextId(), ids),
@@ -213,15 +213,15 @@ export function describeKeptQueries(bench: LockBench, isPostgres: boolean): void
 
       it("follow the order of an array's keys only on PostgreSQL", async () => {
         const [short, long] = [99_999, 100_000];
-        const strategy = typeormLock({ resources: { product: Product } });
+        const strategy = typeormLock({ resources: { stock: Stock } });
         const { locks, byHand } = await stock([short, long], 1, { strategy });
         const order = isPostgres ? 'id::text COLLATE "C"' : 'CAST(id AS CHAR)';
-        const select = `SELECT id FROM product WHERE id IN (${short}, ${long}) ORDER BY ${order} FOR UPDATE`;
+        const select = `SELECT id FROM stock WHERE id IN (${short}, ${long}) ORDER BY ${order} FOR UPDATE`;
         const isFree = async (): Promise<boolean> => {
-          const probe = `SELECT id FROM product WHERE id = ${short} FOR UPDATE SKIP LOCKED`;
+          const probe = `SELECT id FROM stock WHERE id = ${short} FOR UPDATE SKIP LOCKED`;
           return (await outsideLocks(() => bench.dataSource.query<unknown[]>(probe))).length > 0;
         };
-        const { cart } = await locks.run(`product:${long}`, async () => {
+        const { cart } = await locks.run(`stock:${long}`, async () => {
           const waiting = outsideLocks(() => byHand((manager) => manager.query(select)));
           await bench.untilWaiting('ORDER BY');
           if (isPostgres) expect(await isFree()).toBe(true);

@@ -15,12 +15,12 @@ import { startRedis, type RedisServer } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { tablesOf } from './additions';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGE = 'docs/guides/limits.md';
 
 describe('the page about limits', () => {
-  const load = loaderOf([PAGE, WALK_THROUGH]);
+  const load = loaderOf([PAGE, README]);
   const apps: INestApplicationContext[] = [];
   let redis: RedisServer;
   let postgres: SharedServer;
@@ -32,7 +32,7 @@ describe('the page about limits', () => {
   /** Starts another server. */
   async function start(store = redis): Promise<INestApplicationContext> {
     const locks = { strategy: redisLock({ url: store.url }), transactions: typeormTransactions() };
-    const { imports = [], providers } = addedToWalkThrough(PAGE, load, postgres.url, locks);
+    const { imports = [], providers } = addedToReadme(PAGE, load, postgres.url, locks);
     const queues = BullModule.forRoot({ connection: { url: redis.url } });
     const module = { module: class {}, imports: [queues, ...imports], providers };
     const app = await NestFactory.createApplicationContext(module, { logger: false, abortOnError: false });

@@ -9,35 +9,42 @@ import { DataSource, EntitySchema } from 'typeorm';
 import { startWithOrm, times } from '../support/orms/orm-application';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
-import { metadataOf } from './additions';
 import { describeKeptQueries } from './kept-queries.cases';
-import { loaderOf, ROOT } from './page';
+import { compiled, loaderOf, ROOT } from './page';
+import { addedToReadme, README } from './readme-module';
 
 const PAGE = 'docs/guides/lock-a-row.md';
-const load = loaderOf(PAGE);
+const load = loaderOf([PAGE, README, 'docs/test-and-ship.md']);
+const { Stock } = load('./sales') as { Stock: Type<{ id: number; quantity: number }> };
 
 describe('the guide to the row lock', () => {
-  const environment = { ...process.env };
   let postgres: SharedServer;
+  /** Stands for the README's file, which can be loaded only once the address of the database is known. */
+  const appModule = {};
+  const withOwnDatabase = (code: string) => code.replace(/postgres:\/\/[^']+/, postgres.url);
 
   beforeAll(async () => {
     postgres = await sharedPostgres();
-    process.env.DATABASE_URL = postgres.url;
+    const instead = { './sales': load('./sales') };
+    const loadReadme = loaderOf(README, instead, (each) =>
+      compiled({ ...each, code: withOwnDatabase(each.code) }),
+    );
+    Object.assign(appModule, loadReadme('./app.module'));
   });
-  afterAll(async () => {
-    process.env = environment;
-    await postgres.stop();
-  });
+  afterAll(() => postgres.stop());
 
-  load('./products.spec');
+  loaderOf(PAGE, { './app.module': appModule, './sales': load('./sales') })('./sales.spec');
 
   describe('over HTTP', () => {
     let app: INestApplication;
     const sell = async (id: string) =>
-      (await fetch(`${await app.getUrl()}/products/${id}`, { method: 'POST' })).status;
+      (await fetch(`${await app.getUrl()}/sales/${id}`, { method: 'POST' })).status;
 
     beforeAll(async () => {
-      app = (await Test.createTestingModule(metadataOf(PAGE, load)).compile()).createNestApplication();
+      const locks = { strategy: typeormLock({ resources: { stock: Stock } }) };
+      const controllers = [load('./sales.controller')['SalesController'] as Type];
+      const module = { ...addedToReadme(PAGE, load, postgres.url, locks), controllers };
+      app = (await Test.createTestingModule(module).compile()).createNestApplication();
       await app.listen(0, '127.0.0.1');
     });
     afterAll(() => app.close());
@@ -48,12 +55,12 @@ describe('the guide to the row lock', () => {
 
     it('keeps the sum of moves in both directions, and refuses one to the same row', async () => {
       const db = app.get(DataSource);
-      await db.query('INSERT INTO product VALUES (3, 10), (4, 10)');
+      await db.query('INSERT INTO stock VALUES (3, 10), (4, 10)');
       const moves = app.get(load('./moves')['Moves'] as Type<{ moveOne(...ids: unknown[]): Promise<void> }>);
       await Promise.all([3, 4, 3, 4, 3].map((from) => moves.moveOne(from, 7 - from)));
       for (const same of [3, '03'])
         await expect(moves.moveOne(3, same)).rejects.toMatchObject({ status: 400 });
-      expect(await db.query('SELECT quantity FROM product WHERE id IN (3, 4) ORDER BY id')).toEqual([
+      expect(await db.query('SELECT quantity FROM stock WHERE id IN (3, 4) ORDER BY id')).toEqual([
         { quantity: 9 },
         { quantity: 11 },
       ]);
@@ -61,11 +68,11 @@ describe('the guide to the row lock', () => {
 
     it('loses no delivery that takes no key', async () => {
       const db = app.get(DataSource);
-      await db.query('INSERT INTO product VALUES (2, 20)');
+      await db.query('INSERT INTO stock VALUES (2, 20)');
       const state = { isSelling: true, delivered: 0 };
       const deliveries = (async () => {
         for (; state.isSelling; state.delivered += 1)
-          await db.query('UPDATE product SET quantity = quantity + 1 WHERE id = 2');
+          await db.query('UPDATE stock SET quantity = quantity + 1 WHERE id = 2');
       })();
       try {
         for (let sale = 0; sale < 20; sale += 1) expect(await sell('2')).toBe(201);
@@ -73,14 +80,13 @@ describe('the guide to the row lock', () => {
         state.isSelling = false;
         await deliveries;
       }
-      expect(await db.query('SELECT quantity FROM product WHERE id = 2')).toEqual([
+      expect(await db.query('SELECT quantity FROM stock WHERE id = 2')).toEqual([
         { quantity: state.delivered },
       ]);
     });
   });
 });
 
-const { Product } = load('./products') as { Product: Type<{ id: number; quantity: number }> };
 const id = { type: 'int', primary: true } as const;
 const Coupon = new EntitySchema({ name: 'coupon', columns: { id, code: { type: 'varchar', unique: true } } });
 const Account = new EntitySchema({
@@ -92,7 +98,7 @@ const Booking = new EntitySchema({
   name: 'booking',
   columns: { id: { ...id, generated: true }, roomId: { type: 'int' } },
 });
-const ENTITIES = { Product, Account, Coupon, Bill, Booking };
+const ENTITIES = { Stock, Account, Coupon, Bill, Booking };
 
 /** The rows of the page's table: an entry of `resources`, and its key. */
 const SHAPES = [...readFileSync(join(ROOT, PAGE), 'utf8').matchAll(/^\|[^|]+\| `(.+?)` +\| `(.+?)` +\|$/gm)];
@@ -117,7 +123,7 @@ describeOnDatabases('the shapes in the guide to the row lock', (bench, isPostgre
   }
 
   it.each([
-    ['product', Product, { id: 1, quantity: 5 }, { id: 2 }],
+    ['stock', Stock, { id: 1, quantity: 5 }, { id: 2 }],
     ['coupon', Coupon, { id: 1, code: 'a:10%' }, { code: 'other' }],
     ['account', Account, { userId: 1, currency: 'EUR' }, { currency: 'USD' }],
     ['bill', Bill, { id: 1, tenantId: 7 }, { tenantId: 8 }],

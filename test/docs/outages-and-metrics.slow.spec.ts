@@ -32,7 +32,7 @@ async function start(providers: Type[], { instrumentation }: LockModuleOptions =
 const providersOf = (page: string) => metadataOf(page, loaderOf(page)).providers;
 
 it('runs only the harmless method while Redis is down', async () => {
-  const [Previews] = providersOf('docs/guides/redis-down.md') as Type<{
+  const [Previews] = providersOf('docs/stores/redis-lock.md') as Type<{
     render(id: number): Promise<string>;
   }>[];
   await redis.kill();
@@ -48,7 +48,8 @@ it('runs only the harmless method while Redis is down', async () => {
 });
 
 it('serves the metrics that the page names to Prometheus', async () => {
-  const PAGE = 'docs/guides/prometheus.md';
+  const PAGE = 'docs/guides/observability.md';
+  const queries = blocksOf(PAGE, 'text').join('');
   const port = await freePort();
   class OnFreePort extends PrometheusExporter {
     constructor(options: object) {
@@ -66,11 +67,11 @@ it('serves the metrics that the page names to Prometheus', async () => {
     const scrape = async () => (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
     await eventually('the exporter listens', () => scrape().then(Boolean, () => false));
     const text = await scrape();
-    const [gauge] = /\w+(?=\) >)/.exec(blocksOf(PAGE, 'text')[1]) ?? [];
+    const [gauge] = /\w+(?=\) >)/.exec(queries) ?? [];
     expect(await locks.run('stock:1', scrape)).toMatch(
       new RegExp(`^${gauge}\\{lock_resource="stock".*\\} \\d`, 'm'),
     );
-    const [queried] = /\w+(?=\[5m\])/.exec(blocksOf(PAGE, 'text')[0]) ?? [];
+    const [queried] = /\w+(?=\[5m\])/.exec(queries) ?? [];
     expect(text).toMatch(/^lock_requests_total\{lock_resource="stock".*lock_outcome="busy".*\} 1$/m);
     expect(text).toMatch(/^lock_hold_duration_count\{.*lock_outcome="ok".*\} 1$/m);
     expect(text).toMatch(new RegExp(`^${queried}\\{lock_resource="stock".*le="0.0005"`, 'm'));

@@ -10,10 +10,10 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGES = ['docs/guides/after-the-commit.md', 'docs/guides/outbox.md'];
-const load = loaderOf([...PAGES, WALK_THROUGH]);
+const load = loaderOf([...PAGES, README]);
 const Labels = load('./labels')['Labels'] as Type<{
   carrier: { send(id: string, order: number): Promise<void> };
   sendAll(): Promise<void>;
@@ -42,7 +42,7 @@ describe("the outbox's sender", () => {
       transactions: typeormTransactions(),
       defaults: { waitTime: 0 },
     };
-    app = await Test.createTestingModule(addedToWalkThrough(PAGES, load, badDay.url, locks)).compile();
+    app = await Test.createTestingModule(addedToReadme(PAGES, load, badDay.url, locks)).compile();
     for (const sql of tablesOf(PAGES)) await query(sql);
     await app.init();
   });

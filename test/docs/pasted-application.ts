@@ -1,4 +1,4 @@
-import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { runTool } from '../../demo/databases/run-tool';
 import { throwawayFolder } from '../../demo/databases/unprivileged-user';
@@ -6,26 +6,22 @@ import { compileProject } from '../support/compiler';
 import { startCollector } from '../support/observe-collector';
 import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
-import { addTo, additionsIn } from './additions';
+import { addTo, additionsIn, mergeInto } from './additions';
 import { blocksOf, ROOT } from './page';
-import { type Section, sectionsOf } from './readme-parts';
+import { type Section, sectionOf } from './readme-parts';
 
-export const PAGE = 'docs/guides/walk-through.md';
 const MODULES = join(ROOT, 'node_modules');
 const LIBRARY = join(ROOT, 'libs/lock');
 
-/**
- * A new Nest application with every default and the packed library, into which pages are pasted. It begins with the walk-through's
- * first files.
- */
+/** A new Nest application with every default and the packed library, into which pages are pasted. */
 export class PastedApplication extends ThrowawayServer {
   readonly project = join(this.folder, 'shop');
 
   /** A copy of `src` as Nest's CLI has generated it. */
   readonly starter = join(this.folder, 'starter');
 
-  /** The sections with files that are not pasted yet. */
-  readonly sections = sectionsOf(PAGE).filter(({ code }) => code.some((block) => block.startsWith('ts')));
+  /** The environment variables that a page tells its reader to set. */
+  readonly env: Record<string, string> = {};
 
   /** Takes the starter's telemetry. */
   collector?: Awaited<ReturnType<typeof startCollector>>;
@@ -34,18 +30,24 @@ export class PastedApplication extends ThrowawayServer {
     private readonly redisUrl: string,
     private readonly databaseUrl: string,
   ) {
-    super(throwawayFolder('walk-through'));
+    super(throwawayFolder('pasted-manual'));
   }
 
-  pasteNext(heading: string): void {
-    const section = this.sections.shift();
-    expect(section?.heading).toBe(heading);
-    this.paste(section);
+  /** Follows the README's example, with `typeormLock()`. */
+  pasteReadme(): void {
+    const starter = this.read('app.module.ts');
+    this.paste(sectionOf('README.md', 'Sell the last item once'));
+    this.write('app.module.ts', mergeInto(starter, this.read('app.module.ts')));
+  }
+
+  /** Follows the README's next section, which replaces `locks.ts`. */
+  switchToRedis(): void {
+    this.paste(sectionOf('README.md', 'Use Redis instead'));
   }
 
   /** Writes the files of a section, and makes its additions to `AppModule`. Those may be exports of `laterFiles`. */
-  paste(section: Section | undefined, laterFiles: readonly string[] = []): void {
-    const blocks = section?.code.filter((code) => /^(ts|ini)\n/.test(code)) ?? [];
+  paste(section: Section, laterFiles: readonly string[] = []): void {
+    const blocks = section.code.filter((code) => /^(ts|ini)\n/.test(code));
     for (const block of blocks) {
       const [, code = '', file = ''] = /^\w+\n((?:\/\/|#) (\S+)\n[^]*)/.exec(block) ?? [];
       const own = code
@@ -54,13 +56,7 @@ export class PastedApplication extends ThrowawayServer {
       this.write(file === '.env' ? '../.env' : file, file === 'main.ts' ? onLoopback(own) : own);
     }
     const files = [...blocks.map((block) => block.replace(/^\w+\n/, '')), ...laterFiles];
-    this.write('app.module.ts', addTo(this.read('app.module.ts'), additionsIn(section?.source ?? ''), files));
-  }
-
-  /** Leaves only the files that Nest's CLI has generated. */
-  reset(): void {
-    rmSync(join(this.project, 'src'), { recursive: true });
-    cpSync(this.starter, join(this.project, 'src'), { recursive: true });
+    this.write('app.module.ts', addTo(this.read('app.module.ts'), additionsIn(section.source), files));
   }
 
   override async stop(): Promise<void> {
@@ -96,23 +92,22 @@ export class PastedApplication extends ThrowawayServer {
         REDIS_URL: undefined,
         DATABASE_URL: undefined,
         NODE_OPTIONS: '',
+        ...this.env,
       },
       ready: /Listening/,
     };
   }
 
   private async createProject(): Promise<void> {
-    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf(PAGE, 'sh')[0]) ?? [];
+    const [, command = ''] = /^npx @nestjs\/cli (.+) &&/.exec(blocksOf('docs/README.md', 'sh')[0]) ?? [];
     await runNode(
       '@nestjs/cli/bin/nest.js',
       [...command.split(' '), '--skip-install', '--skip-git'],
       this.folder,
     );
-    this.write('main.ts', onLoopback(this.read('main.ts')));
+    const main = onLoopback(this.read('main.ts'));
+    this.write('main.ts', main.replace('await app.listen', 'app.enableShutdownHooks();\n$&'));
     cpSync(join(this.project, 'src'), this.starter, { recursive: true });
-    const [, hooks] = /call `(.+?)` before `app.listen/.exec(this.sections[0].source) ?? [];
-    this.write('main.ts', this.read('main.ts').replace('await app.listen', `${hooks};\n$&`));
-    this.pasteNext('Lock a route');
   }
 
   read(file: string): string {

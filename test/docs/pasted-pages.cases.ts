@@ -15,19 +15,21 @@ import { ThrowawayServer } from '../support/servers/throwaway-server';
 import { additionsOf, addTo, tablesOf } from './additions';
 import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
-import { PAGE as WALK_THROUGH, PastedApplication } from './pasted-application';
+import { PastedApplication } from './pasted-application';
+import { README } from './readme-module';
 
-/** These replace the walk-through's files, or are projects of their own. */
-const NOT_ADDED = /walk-through|configuration|choosing-a-strategy|own-/;
-const PAGES = [...pagesIn(ROOT, 'docs/guides'), 'docs/orms/typeorm.md', 'docs/troubleshooting.md'].filter(
-  (page) => !NOT_ADDED.test(page) && snippetsOf(page).length > 0,
-);
+/** These replace the README's `locks.ts`, or are projects of their own. */
+const NOT_ADDED = /configuration|choosing-a-strategy|own-/;
+const PAGES = [
+  ...pagesIn(ROOT, 'docs/guides'),
+  ...['docs/orms/typeorm.md', 'docs/stores/redis-lock.md', 'docs/troubleshooting.md'],
+].filter((page) => !NOT_ADDED.test(page) && snippetsOf(page).length > 0);
 
-/** What a page can be added to. Each has the files and packages of the one before it. */
-const STAGES = ['starter', 'lock-a-route', 'add-a-typeorm-transaction'];
+/** What a page can be added to: Nest's starter, or the README's application up to the section with this anchor. */
+const STAGES = ['starter', 'sell-the-last-item-once', 'use-redis-instead'];
 
-/** How a page names what it is added to. */
-const BASE = /\[an application with [^\]]+\]\(([^)#]+)#?([^)]*)\)/g;
+/** How a page names what it is added to: the README's application, or that of another guide. */
+const BASE = /\[(?:[Tt]he README's application|an application with )[^\]]*\]\(([^)#]+)#?([^)]*)\)/g;
 
 /** Its page says that it needs the authentication of the reader. */
 const LEFT_TO_THE_READER = ['FirstLogin'];
@@ -45,7 +47,7 @@ const read = (page: string) => readFileSync(join(ROOT, page), 'utf8');
 function planOf(page: string): { stage: number; pages: readonly string[] } {
   const bases = [...read(page).matchAll(BASE)].map(([, path, anchor]) => {
     const base = join(dirname(page), path);
-    return base === WALK_THROUGH ? { stage: STAGES.indexOf(anchor), pages: [] } : planOf(base);
+    return base === README ? { stage: STAGES.indexOf(anchor), pages: [] } : planOf(base);
   });
   return {
     stage: Math.max(0, ...bases.map(({ stage }) => stage)),
@@ -95,9 +97,15 @@ export function describePastedPages(): void {
       await app.start();
       await app.kill();
       const source = join(app.project, 'src');
-      const stages = [app.starter, join(app.folder, 'with-locks'), source];
+      const stages = [app.starter, join(app.folder, 'with-typeorm-lock'), source];
+      app.pasteReadme();
+      // Each guide gets a database of its own.
+      app.write(
+        'app.module.ts',
+        app.read('app.module.ts').replace(`'${postgres.url}'`, 'process.env.SHOP_URL'),
+      );
       cpSync(source, stages[1], { recursive: true });
-      app.pasteNext('Add a TypeORM transaction');
+      app.switchToRedis();
 
       for (const page of PAGES) {
         const { stage, pages } = planOf(page);
@@ -146,8 +154,8 @@ export function describePastedPages(): void {
 
       it('imports only packages that the reader has installed', () => {
         const manifest = readFileSync(join(app.project, 'package.json'), 'utf8');
-        const ends = ['## Install', '## Add a TypeORM transaction', '\0'];
-        const text = read(WALK_THROUGH).split(ends[stage])[0] + pages.map(read).join('');
+        const ends = ['## Sell the last item once', '## Use Redis instead', '\0'];
+        const text = read(README).split(ends[stage])[0] + pages.map(read).join('');
         const commands = (text.match(/npm i [^`\n]+/g) ?? []).join(' ').split(' ');
         const imported = code.match(/(?<=from ')(@[\w-]+\/)?\w[\w:-]*/g) ?? [];
         const isThere = (name: string) =>
@@ -168,16 +176,17 @@ export function describePastedPages(): void {
         await client.query(tablesOf(pages).join('')).finally(() => client.end());
         const values = { DATABASE_URL: database, REDIS_URL: redis.url, LOCKS_PASSWORD: 'secret' };
         const named =
-          read(page)
+          pages
+            .map(read)
+            .join('')
             .match(/environment variables? [^.]+/g)
             ?.join() ?? '';
         const env = Object.fromEntries(Object.entries(values).filter(([name]) => named.includes(name)));
         const started = new StartedPage(join(app.project, 'dist/pages', page, 'src/main.js'), {
           ...env,
+          SHOP_URL: database,
           OBSERVE_ENDPOINT: String(app.collector?.endpoint),
         });
-        // Only the walk-through's last stage reads this file.
-        writeFileSync(join(started.folder, '.env'), `DATABASE_URL=${database}\nREDIS_URL=${redis.url}\n`);
         await started.start();
         try {
           expect(await (await fetch(`http://127.0.0.1:${started.port}`)).text()).toBe('Hello World!');

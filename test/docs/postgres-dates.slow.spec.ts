@@ -30,7 +30,7 @@ describe('the pages about PostgreSQL with TypeORM', () => {
   let migrated: readonly { name: string }[];
 
   beforeAll(async () => {
-    const line = snippetsOf('docs/lock-a-write.md').find(({ file }) => file === 'install-locks.ts');
+    const line = snippetsOf('docs/guides/lock-table.md').find(({ file }) => file === 'install-locks.ts');
     writeFileSync(join(folder, 'lock-table.ts'), line?.code ?? '');
     postgres = await sharedPostgres();
     database = await open();

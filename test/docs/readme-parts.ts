@@ -39,10 +39,16 @@ export interface Cell {
 export function sectionsOf(file: string): readonly Section[] {
   const tokens = new MarkdownIt().parse(readFileSync(join(ROOT, file), 'utf8'), {});
   const starts = tokens.flatMap(({ type }, index) => (type === 'heading_open' ? [index] : []));
-  return starts.map((start, number) => sectionOf(file, tokens.slice(start, starts[number + 1])));
+  return starts.map((start, number) => readSection(file, tokens.slice(start, starts[number + 1])));
 }
 
-function sectionOf(file: string, tokens: readonly Token[]): Section {
+export function sectionOf(file: string, heading: string): Section {
+  const section = sectionsOf(file).find((each) => each.heading === heading);
+  if (section === undefined) throw new Error(`${file} has no heading "${heading}".`);
+  return section;
+}
+
+function readSection(file: string, tokens: readonly Token[]): Section {
   const [opening, heading] = tokens;
   return {
     level: Number(opening?.tag.slice(1)),

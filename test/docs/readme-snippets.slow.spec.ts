@@ -3,12 +3,12 @@ import { join } from 'node:path';
 import { problemsOf } from './compile-snippets';
 import { pagesIn } from './links';
 import { ROOT, snippetsOf, type Snippet } from './page';
-import { WAY_IN } from './way-in';
+import { FIRST_PAGES } from './first-pages';
 
 /** These pages are projects of their own, or replace a project's files, so their own tests compile them. */
 const PASTED = [
-  ...WAY_IN,
-  ...['production', 'guides/walk-through', 'guides/configuration', 'guides/choosing-a-strategy'].map(pageOf),
+  ...FIRST_PAGES,
+  ...['production', 'guides/configuration', 'guides/choosing-a-strategy'].map(pageOf),
 ];
 const DOCUMENTS = pagesIn(ROOT, 'docs').filter((page) => !PASTED.includes(page));
 
@@ -59,7 +59,8 @@ const REFUSED: readonly (readonly [what: string, member: string, says: RegExp])[
   ],
 ];
 
-const snippets = DOCUMENTS.flatMap(snippetsOf);
+/** The guides import the README's files. Its last snippet only replaces `locks.ts`. */
+const snippets = [...snippetsOf('README.md').slice(0, -1), ...DOCUMENTS.flatMap(snippetsOf)];
 const refused = REFUSED.map(([what, member]): Snippet => ({
   name: what,
   file: undefined,

@@ -14,14 +14,14 @@ import { fileOf, tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
 import { impatient } from './impatient';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const FOR_ALL = ['reservation', 'repeated-requests', 'upload', 'queues', 'batches'].map(
   (name) => `docs/guides/${name}.md`,
 );
 /** These two rule out `typeormLock()`. */
 const PAGES = [...FOR_ALL, 'docs/guides/long-work.md', 'docs/guides/limits.md'];
-const load = loaderOf([...PAGES, WALK_THROUGH], {}, impatient);
+const load = loaderOf([...PAGES, README], {}, impatient);
 const environment = { ...process.env };
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
@@ -43,7 +43,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s', (strategy) => {
         ? { strategy: typeormLock({ connectTimeout: '1m' }) }
         : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
     const pages = strategy === 'redisLock' ? PAGES : FOR_ALL;
-    const module = addedToWalkThrough(pages, load, badDay.url, { ...locks, defaults: { waitTime: 0 } });
+    const module = addedToReadme(pages, load, badDay.url, { ...locks, defaults: { waitTime: 0 } });
     app = (await Test.createTestingModule(module).compile()).createNestApplication({ logger: false });
     await app.listen(0, '127.0.0.1');
     await query(tablesOf(PAGES).join(''));

@@ -19,14 +19,14 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { metadataOf, tablesOf } from './additions';
 import { problemsOf } from './compile-snippets';
 import { blocksOf, loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const PAGES = [
-  ...['repeated-requests', 'waiting', 'upload', 'gateway'],
+  ...['repeated-requests', 'waiting', 'upload', 'events'],
   ...['oauth-refresh', 'keys', 'after-the-commit'],
 ].map((name) => `docs/guides/${name}.md`);
-const ALERT = 'docs/guides/job-alert.md';
-const load = loaderOf([...PAGES, ALERT, WALK_THROUGH]);
+const ALERT = 'docs/guides/observability.md';
+const load = loaderOf([...PAGES, ALERT, README]);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const [Payments, Nightly, Imports, Tokens, Checkout, Logins, Backups, PriceList] = [
@@ -56,7 +56,7 @@ describe.each(['redisLock', 'typeormLock'])('the recipes on two servers with %s'
             }
           : { strategy: redisLock({ url: redis.url }), transactions: typeormTransactions() };
       const module = await Test.createTestingModule(
-        addedToWalkThrough(PAGES, load, postgres.url, locks),
+        addedToReadme(PAGES, load, postgres.url, locks),
       ).compile();
       const app = module.createNestApplication();
       app.use((request: IncomingMessage, _response: unknown, next: () => void) => {

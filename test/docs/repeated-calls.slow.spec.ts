@@ -13,20 +13,19 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { fileOf, tablesOf } from './additions';
 import { BadDay, FAULTS, type Fault } from './bad-day';
 import { blocksOf, loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const ADDED = ['keys', 'after-the-commit'].map((name) => `docs/guides/${name}.md`);
-const PAGES = [...ADDED, 'docs/orms/typeorm.md', 'docs/guides/lock-a-row.md', WALK_THROUGH];
+const PAGES = [...ADDED, 'docs/orms/typeorm.md', 'docs/guides/lock-a-row.md', README];
 const load = loaderOf(PAGES);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
 const classOf = (name: string) => load(`./${fileOf(name, PAGES)}`)[name] as Type<Methods>;
 
-const ROWS = `TRUNCATE member, shop_order, label_outbox, customer, account, stock, product, wallet;
+const ROWS = `TRUNCATE member, shop_order, label_outbox, customer, account, stock, wallet;
   INSERT INTO shop_order VALUES (1, 'open');
   INSERT INTO account VALUES (1, 9), (2, 0);
-  INSERT INTO stock VALUES (1, 9), (2, 9);
-  INSERT INTO product VALUES (1, 9), (2, 9)`;
+  INSERT INTO stock VALUES (1, 9), (2, 9)`;
 
 interface Example {
   /** The class, its method, and the arguments. */
@@ -49,20 +48,19 @@ const ONCE: readonly Example[] = [
   },
 ];
 
-const sold = (table: string) => `9 - quantity FROM ${table} WHERE id = 1`;
+const SOLD = '9 - quantity FROM stock WHERE id = 1';
 
 const EACH_TIME: readonly Example[] = [
-  { call: ['StockController', 'decrease', 1], key: 'stock:1', count: sold('stock') },
-  { call: ['Carts', 'checkOut', [1, 2]], key: 'stock:1', count: sold('stock') },
+  { call: ['Sales', 'sell', 1], key: 'stock:1', count: SOLD },
+  { call: ['Carts', 'checkOut', [1, 2]], key: 'stock:1', count: SOLD },
   { call: ['Accounts', 'transfer', 1, 2, 1], key: 'account:1', count: 'balance FROM account WHERE id = 2' },
 ];
 
 /** These need `typeormLock()`. */
 const WITH_ROWS: readonly Example[] = [
-  { call: ['Products', 'sell', 1], key: 'product:1', count: sold('product') },
-  { call: ['Moves', 'moveOne', 1, 2], key: 'product:1', count: sold('product') },
+  { call: ['Moves', 'moveOne', 1, 2], key: 'stock:1', count: SOLD },
   { call: ['Wallets', 'deposit', 1, 1], key: 'wallets:1', count: 'sum(cents) FROM wallet' },
-  { call: ['Checkouts', 'checkOut', 1, [1, 2]], key: 'checkout:1', count: sold('product') },
+  { call: ['Checkouts', 'checkOut', 1, [1, 2]], key: 'checkout:1', count: SOLD },
 ];
 
 const WRITE = /^(INSERT INTO|UPDATE) (?!\S*distributed_lock)/;
@@ -92,15 +90,15 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
   beforeAll(async () => {
     [redis, postgres] = [await startRedis(), await sharedPostgres()];
     badDay = await BadDay.open(postgres.url);
-    const { imports = [], providers = [] } = addedToWalkThrough(ADDED, load, badDay.url, {
+    const { imports = [], providers = [] } = addedToReadme(ADDED, load, badDay.url, {
       strategy: hasRows
-        ? typeormLock({ resources: { product: classOf('Product') } })
+        ? typeormLock({ resources: { stock: classOf('Stock') } })
         : redisLock({ url: redis.url }),
       transactions: typeormTransactions(),
       defaults: { waitTime: 0 },
     });
-    const entities = TypeOrmModule.forFeature(['Product', 'Wallet'].map(classOf));
-    const others = ['FirstLogin', 'StockController', 'Products', 'Moves', 'Wallets', 'Checkouts'];
+    const entities = TypeOrmModule.forFeature([classOf('Wallet')]);
+    const others = ['FirstLogin', 'Moves', 'Wallets', 'Checkouts'];
     const module = await Test.createTestingModule({
       imports: [...imports, entities, classOf('AccountsModule')],
       providers: [...providers, ...others.map(classOf)],
@@ -243,7 +241,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
       throw new Error('A later row fails.');
     };
     await expect(locks.run('job', job, { transaction: false })).rejects.toThrow('A later row');
-    expect(await countOf(sold('stock'))).toBe(1);
+    expect(await countOf(SOLD)).toBe(1);
   });
 
   it('the earlier steps of a run stay stored, although its error has isRolledBack', async () => {

@@ -12,11 +12,11 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { tablesOf } from './additions';
 import { loaderOf } from './page';
-import { addedToWalkThrough, WALK_THROUGH } from './walk-through-module';
+import { addedToReadme, README } from './readme-module';
 
 const QUEUES = 'docs/guides/queues.md';
 const BATCHES = 'docs/guides/batches.md';
-const load = loaderOf([QUEUES, BATCHES, WALK_THROUGH]);
+const load = loaderOf([QUEUES, BATCHES, README]);
 const Exports = load('./exports')['Exports'] as Type<{ start(account: number): Promise<void> }>;
 const environment = { ...process.env };
 
@@ -51,7 +51,7 @@ async function start(
 ): Promise<TestingModule> {
   while (apps.length < count) {
     const locks = { strategy: strategy(), transactions: typeormTransactions(), ...options };
-    apps.push(await Test.createTestingModule(addedToWalkThrough(page, load, postgres.url, locks)).compile());
+    apps.push(await Test.createTestingModule(addedToReadme(page, load, postgres.url, locks)).compile());
   }
   for (const app of apps) app.get(LockEvents).on('acquired', ({ key }) => lockedKeys.push(key));
   await Promise.all(apps.map((app) => app.init()));

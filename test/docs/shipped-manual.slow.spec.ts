@@ -29,9 +29,8 @@ describe.each(['the tarball', 'a git install'])('the manual in %s', (kind) => {
   });
 
   it('leads to the changelog, which links to no other file', () => {
-    const page = join(folder, 'docs/upgrading.md');
-    const { file } = targetOf(page, linksOf(page)[0]);
-    expect(basename(file)).toBe('CHANGELOG.md');
+    const page = join(folder, 'docs/README.md');
+    expect(linksOf(page).map((link) => basename(targetOf(page, link).file))).toContain('CHANGELOG.md');
     expect(linksOf(join(ROOT, CHANGELOG)).filter((link) => !link.startsWith('#'))).toEqual([]);
   });
 

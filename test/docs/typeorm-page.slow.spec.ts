@@ -79,7 +79,7 @@ describe('the page about TypeORM', () => {
   });
 
   it('shows a statement that rejects reports of earlier holders', async () => {
-    const [shown = ''] = blocksOf('docs/edge-cases/fence.md', 'sql');
+    const [shown = ''] = blocksOf('docs/guides/transactions.md', 'sql');
     await database.query("CREATE TABLE report AS SELECT 'daily' AS name, '' AS body, 0::bigint AS token");
     const tokenOf = (app: INestApplicationContext) =>
       app.get(LockService).run('report', ({ token }) => token);

@@ -199,7 +199,7 @@ export class ConsumerProject {
     for (const [page, files] of Object.entries(this.consumer.examples ?? {})) {
       for (const file of files) {
         const code = snippetsOf(page).find((snippet) => snippet.file === file)?.code ?? '';
-        writeFileSync(join(folder, file), code.replace("'redis://localhost:6379'", 'process.env.REDIS_URL'));
+        writeFileSync(join(folder, file), code);
       }
     }
   }

@@ -109,7 +109,6 @@ const EVERYTHING: Consumer = {
 const OLD_PACKAGES: Consumer = {
   name: 'Nest 10, old packages',
   play: 'old-packages',
-  examples: { 'docs/guides/walk-through.md': ['shop.controller.ts', 'locks.ts'] },
   formats: ['CommonJS', 'ESM'],
   resolutions: [NODE16, NODE10],
   dependencies: {

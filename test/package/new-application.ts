@@ -1,9 +1,9 @@
-/** The walk-through's sale, in the application that `nest new` makes with every default. That has `@nestjs/observe`. */
+/** The README's sale with Redis, in the application that `nest new` makes with every default. That has `@nestjs/observe`. */
 import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { Client } from 'pg';
-import { addTo } from '../docs/additions.js';
+import { addTo, mergeInto } from '../docs/additions.js';
 import { snippetsOf } from '../docs/page.js';
 import { eventually } from '../support/eventually.js';
 import { startCollector } from '../support/observe-collector.js';
@@ -14,7 +14,7 @@ import { endingOf, endPrograms, run } from './program.js';
 
 export const NEW_APPLICATION = 'nest new, with @nestjs/observe';
 
-const PACKAGES = ['ioredis', '@nestjs/config', '@nestjs/typeorm', 'typeorm', 'pg'];
+const PACKAGES = ['ioredis', '@nestjs/typeorm', 'typeorm', 'pg'];
 
 /** It ends all programs, so nothing else may run beside it. */
 export async function checkNewApplication(surroundings: Surroundings): Promise<void> {
@@ -38,28 +38,24 @@ async function build(folder: string, tarball: string): Promise<string> {
 }
 
 function addSale(src: string): void {
-  const snippets = snippetsOf('docs/guides/walk-through.md');
-  const files = ['stock.entity.ts', 'stock.controller.ts', 'stock.module.ts', 'locks.ts'].map((name) => {
-    const code = snippets.findLast(({ file }) => file === name)?.code ?? '';
-    writeFileSync(join(src, name), code);
-    return code;
-  });
-  const [module, imports] = [join(src, 'app.module.ts'), ['locks', 'StockModule']];
-  writeFileSync(
-    module,
-    addTo(readFileSync(module, 'utf8'), { imports, controllers: [], providers: [] }, files),
-  );
+  const starter = readFileSync(join(src, 'app.module.ts'), 'utf8');
+  const controller = snippetsOf('docs/test-and-ship.md').filter(({ file }) => file === 'sales.controller.ts');
+  // The README's second `locks.ts`, with Redis, replaces its first.
+  const snippets = [...snippetsOf('README.md'), ...controller];
+  for (const { file = '', code } of snippets) writeFileSync(join(src, file), code);
+  const merged = mergeInto(starter, readFileSync(join(src, 'app.module.ts'), 'utf8'));
+  const additions = { imports: [], controllers: ['SalesController'], providers: [] };
+  const files = snippets.map(({ code }) => code);
+  writeFileSync(join(src, 'app.module.ts'), addTo(merged, additions, files));
   const replace = (file: string, old: string, by: string): void => {
     const code = readFileSync(join(src, file), 'utf8');
     assert.ok(code.includes(old), `${file} lacks ${old}`);
     writeFileSync(join(src, file), code.replace(old, by));
   };
   replace('main.ts', 'process.env.PORT ?? 3000', "$&, '127.0.0.1'");
-  replace(
-    'stock.controller.ts',
-    'return this.stocks.save(stock);',
-    "await this.stocks.save(stock);\nif (id === 2) throw new Error('declined');\nreturn stock;",
-  );
+  replace('app.module.ts', "'postgres://postgres:secret@localhost:5432/shop'", 'process.env.DATABASE_URL');
+  replace('locks.ts', "'redis://localhost:6379'", 'process.env.REDIS_URL');
+  replace('sales.ts', 'quantity - 1 });', "$&\nif (id === 2) throw new Error('declined');");
 }
 
 async function sell({ folder, servers }: Surroundings): Promise<string> {
@@ -108,6 +104,6 @@ async function startServer(folder: string, env: NodeJS.ProcessEnv): Promise<stri
 
 /** A buyer comes again after a 423, because a busy machine serves no 300 buyers within the default `waitTime`. */
 async function buy(url: string, id: number): Promise<number> {
-  const { status } = await fetch(`${url}/stock/${id}`, { method: 'POST' });
+  const { status } = await fetch(`${url}/sales/${id}`, { method: 'POST' });
   return status === 423 ? buy(url, id) : status;
 }

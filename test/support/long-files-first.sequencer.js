@@ -4,7 +4,7 @@ const { default: Sequencer } = require('@jest/test-sequencer');
 const LONG = [
   /\/test\/(contract\/transactions\/|programs\/programs)/,
   /\/test\/(shop|orms\/entity-programs|orms\/every-fault|fault\/rounds|fencing)\/|\.contract\./,
-  /\/test\/(contract|releases|programs|transactions|typeorm\/runners|fault|orms|simulator)\/|\.e2e\.|\/test\/docs\/(tutorial|readme|walk-through|own-strategy)/,
+  /\/test\/(contract|releases|programs|transactions|typeorm\/runners|fault|orms|simulator)\/|\.e2e\.|\/test\/docs\/(tutorial|readme|pasted-manual|own-strategy)/,
 ];
 
 /** Without the times of an earlier run, Jest starts large files first. A long file that starts last leaves workers idle. */

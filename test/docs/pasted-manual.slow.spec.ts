@@ -11,33 +11,42 @@ import { startPostgres } from '../support/servers/postgres-server';
 import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { TcpProxy } from '../support/tcp-proxy';
+import { addTo } from './additions';
 import { blocksOf, ROOT } from './page';
-import { PAGE, PastedApplication, run } from './pasted-application';
+import { PastedApplication, run } from './pasted-application';
 import { describePastedPages } from './pasted-pages.cases';
-import { describePastedWayIn } from './pasted-way-in.cases';
-import { sectionsOf } from './readme-parts';
+import { describePastedFirstPages } from './pasted-first-pages.cases';
+import { sectionOf } from './readme-parts';
 
 jest.setTimeout(600_000);
 
 const CONFIGURATION = 'docs/guides/configuration.md';
 const STRATEGIES = 'docs/guides/choosing-a-strategy.md';
 
-const sectionOf = (page: string, heading: string) =>
-  sectionsOf(page).find((each) => each.heading === heading);
+/** A route whose key may be any text, beside the README's sale. */
+const SHOP = `// shop.controller.ts
+  import { Controller, Param, Post } from '@nestjs/common';
+  import { DistributedLock } from 'nestjs-distributed-lock';
 
-it('has the install line of the README, and a tarball of the current version', () => {
-  const [, fromGit] = blocksOf('README.md', 'sh');
+  @Controller('shop')\nexport class ShopController {
+    @Post(':id')
+    @DistributedLock('stock:<id>')
+    async buy(@Param('id') id: string): Promise<string> {
+      return 'Sold ' + id;
+    }
+  }`;
+
+it('installs a tarball of the current version', () => {
   const [fromTarball] = blocksOf('docs/production.md', 'sh');
   const { version } = JSON.parse(readFileSync(join(ROOT, 'libs/lock/package.json'), 'utf8')) as {
     version: string;
   };
-  expect(blocksOf(PAGE, 'sh')[0]).toContain(/npm i \S+/.exec(fromGit)?.[0]);
   expect(fromTarball).toContain(`npm i ./nestjs-distributed-lock-${version}.tgz`);
   const tarballs = readFileSync(join(ROOT, 'docs/production.md'), 'utf8').match(/[\d.]+(?=\.tgz)/g);
   expect(new Set(tarballs)).toEqual(new Set([version]));
 });
 
-describe('the walk-through, pasted into one application,', () => {
+describe('the README’s application, with the guides to its setup,', () => {
   let app: PastedApplication;
   let redis: SharedServer;
   let postgres: SharedServer;
@@ -75,23 +84,29 @@ describe('the walk-through, pasted into one application,', () => {
 
   async function expectLastItemSoldOnce(id: number): Promise<void> {
     await storeOneItem(id);
-    const answers = await Promise.all([1, 2, 3].map(() => post(`stock/${id}`)));
+    const answers = await Promise.all([1, 2, 3].map(() => post(`sales/${id}`)));
     expect(answers.map(({ status }) => status).sort()).toEqual([201, 409, 409]);
   }
 
-  it('answers over HTTP', async () => {
-    expect(await (await post('shop/42')).text()).toBe('Sold 42');
-  });
-
-  it('sells in a transaction, and keeps ObserveModule', async () => {
-    app.pasteNext('Add a TypeORM transaction');
+  it('sells with typeormLock(), and keeps ObserveModule', async () => {
+    app.pasteReadme();
+    paste('docs/test-and-ship.md', 'Let lock errors through');
+    app.write('shop.controller.ts', SHOP);
+    const shop = { imports: [], controllers: ['ShopController'], providers: [] };
+    app.write('app.module.ts', addTo(app.read('app.module.ts'), shop, [SHOP]));
     await app.restart();
-    await expectLastItemSoldOnce(1);
+    await expectLastItemSoldOnce(42);
+    expect((await post('sales/99')).status).toBe(404);
     expect(app.read('app.module.ts') + app.read('main.ts')).toMatch(/ObserveModule.forRoot[^]*instrument:/);
   });
 
+  it('sells with Redis', async () => {
+    app.switchToRedis();
+    await app.restart();
+    await expectLastItemSoldOnce(1);
+  });
+
   it('runs and records the job of its guide', async () => {
-    expect(app.sections).toEqual([]);
     paste('docs/guides/jobs.md', 'Run a cron job on one server');
     await app.restart();
     await expectShopAndJob(redis.url);
@@ -122,10 +137,10 @@ describe('the walk-through, pasted into one application,', () => {
 
   it("locks in the tenant's Redis with its own provider, and still needs the lock table", async () => {
     const [eu, empty] = [await startRedis(), await sharedPostgres()];
-    const [env, module] = [`${app.read('../.env')}EU_REDIS_URL=${eu.url}\n`, app.read('stock.module.ts')];
+    const module = app.read('app.module.ts');
     try {
       paste(STRATEGIES, 'Your own strategy provider');
-      app.write('../.env', env);
+      app.env['EU_REDIS_URL'] = eu.url;
       await app.restart();
       await expectShopAndJob(redis.url);
       await using locks = await createLocks({ strategy: redisLock({ url: eu.url }) });
@@ -133,12 +148,13 @@ describe('the walk-through, pasted into one application,', () => {
       const answers = await locks.run(['stock:acme', 'stock:ACME', 'stock:initech'], buy, { waitTime: '1m' });
       expect(answers.map(({ status }) => status)).toEqual([423, 423, 201]);
 
-      app.write('../.env', env.replace(postgres.url, empty.url));
-      app.write('stock.module.ts', module.replace('synchronize: true', 'synchronize: false'));
+      app.write(
+        'app.module.ts',
+        module.replace(postgres.url, empty.url).replace('synchronize: true', 'synchronize: false'),
+      );
       await expect(app.restart()).rejects.toThrow('InstallDistributedLock1798156800000');
     } finally {
-      app.write('../.env', env);
-      app.write('stock.module.ts', module);
+      app.write('app.module.ts', module);
       await Promise.all([eu.stop(), empty.stop()]);
     }
   });
@@ -156,15 +172,14 @@ describe('the walk-through, pasted into one application,', () => {
   it('does all that with two strategies', async () => {
     paste(STRATEGIES, 'Several strategies side by side');
     await app.restart();
-    expect((await post('shop/42')).status).toBe(404);
-    await storeOneItem(42);
+    expect((await post('shop/99')).status).toBe(404);
     await expectShopAndJob(postgres.url);
     await expectLastItemSoldOnce(4);
     expect(app.output).toContain('typeormLock locks across all servers; sqlLock "jobs" locks');
   });
 });
 
-describePastedWayIn();
+describePastedFirstPages();
 describePastedPages();
 
 describe('a new application', () => {
@@ -226,7 +241,6 @@ describe('a new application', () => {
     relay = await TcpProxy.open({ host, port: Number(port) });
     app = new PastedApplication(redis.url, postgres.url);
     await app.start();
-    app.reset();
   });
   afterAll(async () => {
     await app.stop();
@@ -234,7 +248,7 @@ describe('a new application', () => {
     await postgres.stop();
   });
 
-  describe('with the production set-up', () => {
+  describe('with the production setup', () => {
     it("doesn't start without the lock table", async () => {
       paste('The application');
       const relayed = Object.assign(new URL(postgres.url), { port: relay.port }).href;

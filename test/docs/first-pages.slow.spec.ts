@@ -1,4 +1,4 @@
-/** The methods of the README and its four pages, also on a bad day. `pasted-way-in.cases.ts` runs them in real processes. */
+/** The methods of the README and its four pages, also on a bad day. `pasted-first-pages.cases.ts` runs them in real processes. */
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
@@ -16,19 +16,19 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { fileOf, metadataOf, tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
-import { WAY_IN } from './way-in';
+import { FIRST_PAGES } from './first-pages';
 
-const load = loaderOf(WAY_IN);
+const load = loaderOf(FIRST_PAGES);
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;
-const classOf = (name: string) => load(`./${fileOf(name, WAY_IN)}`)[name] as Type<Methods>;
+const classOf = (name: string) => load(`./${fileOf(name, FIRST_PAGES)}`)[name] as Type<Methods>;
 
 const { EnvelopeFilter } = loaderOf('docs/guides/http.md')('./envelope.filter') as Record<
   string,
   Type<ExceptionFilter>
 >;
 
-describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => {
+describe.each(['typeormLock', 'redisLock'])('the first pages with %s', (strategy) => {
   let redis: SharedServer;
   let postgres: SharedServer;
   let badDay: BadDay;
@@ -51,11 +51,13 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
   };
 
   async function start(url: string, waitTime: number, hasCatchAll = false): Promise<INestApplication> {
-    const { controllers, providers } = metadataOf(WAY_IN, load);
+    const { controllers, providers: added } = metadataOf(FIRST_PAGES, load);
+    const providers = [classOf('Sales'), ...added];
     const Stock = classOf('Stock');
     const jobs = sqlLock({ url: postgres.url, resources: ['job'] });
     const imports = [
-      TypeOrmModule.forRoot({ type: 'postgres', url, entities: [Stock], synchronize: true }),
+      TypeOrmModule.forRoot({ type: 'postgres', url, autoLoadEntities: true, synchronize: true }),
+      TypeOrmModule.forFeature([Stock]),
       LockModule.forRoot({
         strategy:
           strategy === 'redisLock'
@@ -79,7 +81,7 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
     [redis, postgres] = [await startRedis(), await sharedPostgres()];
     badDay = await BadDay.open(postgres.url);
     apps = [await start(badDay.url, 0), await start(postgres.url, 60_000), await start(postgres.url, 60_000)];
-    for (const sql of tablesOf(WAY_IN)) await query(sql);
+    for (const sql of tablesOf(FIRST_PAGES)) await query(sql);
   });
   beforeEach(async () => {
     await query('DELETE FROM sale; DELETE FROM stock; INSERT INTO stock VALUES (1, 20), (2, 0)');
@@ -175,7 +177,7 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
 
   it('skips the report while another server has its job', async () => {
     const log = jest.spyOn(Logger, 'log').mockReturnValue();
-    await apps[1].get(LockService).run('job:report', () => outsideLocks(() => of('Jobs').report()));
+    await apps[1].get(LockService).run('report', () => outsideLocks(() => of('Jobs').report()));
     expect(log).not.toHaveBeenCalled();
     await of('Jobs', 1).report();
     expect(log).toHaveBeenCalledTimes(1);
@@ -190,7 +192,7 @@ describe.each(['typeormLock', 'redisLock'])('the way in with %s', (strategy) => 
     );
     await once(feed.listen(0, '127.0.0.1'), 'listening');
     const download = (path: string) =>
-      of('Jobs').download(`http://127.0.0.1:${(feed.address() as AddressInfo).port}/${path}`);
+      of('Feeds').download(`http://127.0.0.1:${(feed.address() as AddressInfo).port}/${path}`);
     try {
       expect(await download('200')).toBe('news');
       await expect(download('502')).rejects.toThrow('The feed answered 502.');

@@ -7,7 +7,7 @@ const [, line = ''] =
   /^Read these first, in this order(.+)/m.exec(sectionsOf('README.md').at(-1)?.source ?? '') ?? [];
 
 /** The README, and the pages that it names for a new user. */
-export const WAY_IN = [
+export const FIRST_PAGES = [
   'README.md',
   ...[...line.matchAll(/\]\((.+?)\)/g)].map(([, link]) =>
     relative(ROOT, targetOf(join(ROOT, 'README.md'), link).file),

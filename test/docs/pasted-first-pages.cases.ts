@@ -10,7 +10,7 @@ import { blocksOf } from './page';
 import { PastedApplication } from './pasted-application';
 import { StartedPage } from './pasted-pages.cases';
 import { sectionsOf } from './readme-parts';
-import { WAY_IN } from './way-in';
+import { FIRST_PAGES } from './first-pages';
 
 /** `/sell` sells. With a signal in its query, the process sends itself that signal between the sale's read and its write. */
 const ROUTE = `let signal: string | undefined;
@@ -37,16 +37,14 @@ const MIGRATE = `import { DataSource } from 'typeorm';
   await (await source.initialize()).runMigrations();
   await source.destroy();`;
 
-export function describePastedWayIn(): void {
-  describe('the way in, pasted into one application,', () => {
+export function describePastedFirstPages(): void {
+  describe('the first pages, pasted into one application,', () => {
     let app: PastedApplication;
     let second: StartedPage | undefined;
     let redis: RedisServer;
     let postgres: SharedServer;
     let client: Client;
 
-    const paste = (heading: string) =>
-      app.paste(sectionsOf('README.md').find((each) => each.heading === heading));
     const sell = async ({ port }: { port: number }, signal = '') =>
       (await fetch(`http://127.0.0.1:${port}/sell${signal && `?${signal}`}`)).text();
     const left = async () =>
@@ -66,7 +64,6 @@ export function describePastedWayIn(): void {
       client = new Client(postgres.url);
       app = new PastedApplication(redis.url, postgres.url);
       await Promise.all([app.start(), client.connect()]);
-      app.reset();
       app.write('main.ts', `${IMPORTS}\n${app.read('main.ts').replace('await app.listen', ROUTE)}`);
     });
     afterEach(async () => {
@@ -78,9 +75,10 @@ export function describePastedWayIn(): void {
       await Promise.all([redis.stop(), postgres.stop()]);
     });
 
-    describe.each(['Sell the last item once', 'The Redis lock'])('with "%s",', (heading) => {
+    describe.each(['typeormLock', 'redisLock'])('with %s,', (strategy) => {
       beforeAll(() => {
-        paste(heading);
+        if (strategy === 'typeormLock') app.pasteReadme();
+        else app.switchToRedis();
         return app.restart();
       });
       beforeEach(() => client.query('DELETE FROM stock; INSERT INTO stock VALUES (1, 30)'));
@@ -118,12 +116,13 @@ export function describePastedWayIn(): void {
       const database = await sharedPostgres();
       const source = new Client(database.url);
       try {
-        for (const page of WAY_IN.slice(1))
+        for (const page of FIRST_PAGES.slice(1))
           for (const section of sectionsOf(page)) app.paste(section, blocksOf(page, 'ts'));
+        for (const section of sectionsOf('docs/guides/lock-table.md')) app.paste(section);
         app.write(
-          'sales.ts',
+          'app.module.ts',
           app
-            .read('sales.ts')
+            .read('app.module.ts')
             .replace(postgres.url, database.url)
             .replace('synchronize: true', 'synchronize: false'),
         );
@@ -133,7 +132,7 @@ export function describePastedWayIn(): void {
         });
         await source.connect();
         await source.query(
-          `${tablesOf(WAY_IN).join('')} CREATE TABLE stock AS SELECT 1 AS id, 1 AS quantity`,
+          `${tablesOf(FIRST_PAGES).join('')} CREATE TABLE stock AS SELECT 1 AS id, 1 AS quantity`,
         );
         await app.restart();
         const post = async () =>
