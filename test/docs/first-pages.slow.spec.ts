@@ -177,7 +177,7 @@ describe.each(['typeormLock', 'redisLock'])('the first pages with %s', (strategy
 
   it('skips the report while another server has its job', async () => {
     const log = jest.spyOn(Logger, 'log').mockReturnValue();
-    await apps[1].get(LockService).run('report', () => outsideLocks(() => of('Jobs').report()));
+    await apps[1].get(LockService).run('job:report', () => outsideLocks(() => of('Jobs').report()));
     expect(log).not.toHaveBeenCalled();
     await of('Jobs', 1).report();
     expect(log).toHaveBeenCalledTimes(1);
