@@ -29,28 +29,32 @@ describe('the reference', () => {
     expect([...namesIn('Options')].sort()).toEqual(options.sort());
   });
 
-  it('lists every option of strategies and transactions', () => {
-    const parts = [
-      library.memoryLock,
-      redisLock,
-      quorumLock,
-      typeormLock,
-      typeormTransactions,
-      clsTransactions,
-    ];
-    const refusals = parts.map((part: (options: never) => unknown) =>
-      messageOf(() => part({ unknown: true } as never)),
-    );
-    const options = refusals.flatMap((refusal) => /The options are ([^;.]+)/.exec(refusal)?.[1]?.split(', '));
-    expect(new Set(namesIn('Options of strategies and transactions', 1))).toEqual(new Set(options));
+  it.each([redisLock, quorumLock, typeormLock, typeormTransactions, clsTransactions])(
+    'lists every option of %p',
+    (factory: (options: never) => unknown) => {
+      // The page explains `resources` once, above the tables.
+      const own = (names: readonly string[]) => names.filter((name) => name !== 'resources').sort();
+      expect(own(namesIn(`\`${factory.name}()\``))).toEqual(own(optionsOf(factory)));
+    },
+  );
+
+  it('is right that memoryLock() has only the option resources', () => {
+    expect(optionsOf(library.memoryLock)).toEqual(['resources']);
   });
 
-  /** The names in one column of a section's table. */
-  function namesIn(heading: string, column = 0): readonly string[] {
+  /** The names in the first column of a section's table. */
+  function namesIn(heading: string): readonly string[] {
     const [table = []] = sections.find((section) => section.heading === heading)?.tables ?? [];
-    return table.flatMap((row) => row[column]?.names ?? []);
+    return table.slice(1).flatMap((row) => row[0]?.names ?? []);
   }
 });
+
+/** The options that a factory lists in its error about an unknown option. */
+function optionsOf(factory: (options: never) => unknown): readonly string[] {
+  const message = messageOf(() => factory({ unknown: true } as never));
+  const [, names = ''] = /The options are ([^;.]+)/.exec(message) ?? [];
+  return names.split(', ');
+}
 
 function messageOf(refuse: () => unknown): string {
   try {
