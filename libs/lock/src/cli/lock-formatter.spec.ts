@@ -87,7 +87,7 @@ describe('the list in the terminal', () => {
     const textOf = (holders: ListedLock['holders']) =>
       formatLockList(list({ ...STUCK, holders, trouble: 'stuck' }), false, { queriesProcesses: false });
     const unnamed = STUCK.holders.map((holder) => ({ ...holder, label: undefined }));
-    expect(textOf(unnamed)).toContain('A leader with a follower looks stuck');
+    expect(textOf(unnamed)).toContain('The lock of a leader election also looks stuck');
     // A holder's method is known only from a report that its process has written to the database, and a leader writes no such report.
     expect(textOf(STUCK.holders)).not.toContain('leader');
   });

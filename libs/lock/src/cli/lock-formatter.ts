@@ -21,7 +21,7 @@ const NUMBERS = HEAD.indexOf('WAITING');
  * holders are leaders.
  */
 const LEADERS_LOOK_STUCK =
-  'A leader with a follower looks stuck here, too. The live page of its application tells them apart.';
+  'The lock of a leader election also looks stuck here, if another server waits to lead. The dashboard can tell the difference.';
 
 /**
  * Formats the output of the command `list`: the locks that have waiters or have been held for long, the worst first. With `all`, the other
@@ -83,7 +83,7 @@ export function formatLockList(
 function scopeOf(factory: string | undefined): string {
   if (factory === undefined) return '';
   const others = factory.includes('typeormLock()') ? '' : 'typeormLock() or ';
-  return `That covers only ${factory}: the command can't see the locks of ${others}other strategies here.`;
+  return `That covers only ${factory}: the CLI can't see the locks of ${others}other strategies here.`;
 }
 
 /**

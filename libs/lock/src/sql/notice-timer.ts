@@ -44,7 +44,7 @@ export class NoticeTimer {
     if (this.hasWarned || !(error instanceof LockConfigurationError)) return;
     this.hasWarned = true;
     new Logger('DistributedLock').warn(
-      `Other servers and the command can't show the troubled locks of this process. ${error.message}`,
+      `Other servers and the CLI can't show the troubled locks of this process. ${error.message}`,
     );
   }
 }

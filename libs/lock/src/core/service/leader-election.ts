@@ -32,9 +32,9 @@ export const DEFAULT_RETRY_DELAY_MS = 1_000;
 export function noLeadInTransaction(label: string, strategy: string): LockConfigurationError {
   return new LockConfigurationError(
     `${label} can't lead with the strategy "${strategy}", whose lock is a transaction: its writes would stay ` +
-      "uncommitted while it leads. Add strategies: { leases: sqlLock({ dataSource: 'default' }) } to " +
-      "LockModule.forRoot, with sqlLock from 'nestjs-distributed-lock/sql', and give the leader { strategy: 'leases' " +
-      '}. If this leader already runs with another strategy, stop all servers for that change, or two leaders ' +
+      "uncommitted while it leads. Add strategies: { leaders: sqlLock({ dataSource: 'default', resources: ['leader'] }) } " +
+      "to LockModule.forRoot, with sqlLock from 'nestjs-distributed-lock/sql', and begin the leader's key with 'leader:'. " +
+      'If this leader already runs with another strategy, stop all servers for that change, or two leaders ' +
       'will run at once.',
     { strategy },
   );
