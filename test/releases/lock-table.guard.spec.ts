@@ -395,7 +395,9 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
     await (await strategyOn()).connect?.();
     const warnings = warn.mock.calls.flat().join();
     warn.mockRestore();
-    expect(warnings).toMatch(new RegExp(`has version 2.*${Finish.name}: see "Upgrade the library" in docs/production.md`));
+    expect(warnings).toMatch(
+      new RegExp(`has version 2.*${Finish.name}: see "Upgrade the library" in docs/production.md`),
+    );
     await expectIntact(origin, await rowsOf(url));
     expect(await executesText()).toBe(true);
   });
