@@ -22,7 +22,7 @@ const PROMISED = {
     'CHANGELOG.md#older-lock-tables',
   ],
   'reference/integrations': ['typeorm: false', 'sequelizeTransactions()'],
-  rules: ['## 4. The method is one transaction', 'a failed query', '## 5. Take the lock first'],
+  rules: ['## 4. The method is one transaction', 'when a query fails', '## 5. Take the lock first'],
   'stores/redis-lock': ['namespace'],
   troubleshooting: ['DELETE FROM distributed_lock', 'in the past'],
 };
