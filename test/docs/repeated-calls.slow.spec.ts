@@ -236,7 +236,7 @@ describe.each(['redisLock', 'typeormLock'])('with %s,', (strategy) => {
 
   it('a job without a transaction commits and releases each row by itself', async () => {
     const job = async () => {
-      await of('StockController').decrease(1);
+      await of('Sales').sell(1);
       await untilFree('stock:1');
       throw new Error('A later row fails.');
     };
