@@ -7,7 +7,7 @@ const PROMISED = {
   'edge-cases/events': ['## When memory is short'],
   'edge-cases/pools': ['## The reserved connection', 'query_timeout'],
   'edge-cases/tenants': ['## The rule'],
-  'guides/events': ['## A set-up that loses nothing'],
+  'guides/events': ['## RabbitMQ: a setup that loses no events'],
   'guides/http': ['throwIfAborted'],
   'guides/jobs': ['edge-cases/jobs.md#outages'],
   'guides/lock-table': ['transactions.md', 'schema postgres'],
