@@ -109,7 +109,7 @@ describe('the pages for operators', () => {
     const options = [...text.matchAll(/[` ](--[a-z-]*[a-z])/g)].map(([, option = '']) => option);
     expect(options.length).toBeGreaterThan(6);
     const ofMysqldump = ['--single-transaction', '--routines'];
-    expect(options.filter((option) => !HELP.includes(option))).toEqual(ofMysqldump);
+    expect([...new Set(options)].filter((option) => !HELP.includes(option))).toEqual(ofMysqldump);
   });
 
   it('leaves the exit codes to a help that has them all', () => {
