@@ -176,7 +176,12 @@ export function isServerFull(error: unknown): boolean {
  * address is right.
  */
 export function isServerResponse(error: unknown): boolean {
-  return wrappedErrorsOf(error).some(({ severity, sqlMessage }) => (severity ?? sqlMessage) !== undefined);
+  return wrappedErrorsOf(error).some((each) => isPostgresError(each) || each['sqlMessage'] !== undefined);
+}
+
+/** Whether this very error is a response of PostgreSQL. Prisma 8 gives its own errors a `severity` too, but a code such as `DRIVER.…`. */
+export function isPostgresError({ severity, code }: Readonly<Record<string, unknown>>): boolean {
+  return severity !== undefined && !String(code).includes('.');
 }
 
 function codesOf(error: unknown): readonly string[] {

@@ -11,7 +11,13 @@ import {
   LockLostError,
   UNCONFIRMED_COMMIT,
 } from '../../contracts/lock-error.js';
-import { errorText, hasCode, isServerResponse, wrappedErrorsOf } from '../../sql/database-errors.js';
+import {
+  errorText,
+  hasCode,
+  isPostgresError,
+  isServerResponse,
+  wrappedErrorsOf,
+} from '../../sql/database-errors.js';
 import {
   DEADLOCK,
   ENDED_EARLY,
@@ -64,9 +70,10 @@ const MARIADB_DRIVER_CODE = /^45\d{3}$/;
  */
 const [PRISMA_CONFLICT, PRISMA_DUPLICATE] = ['P2034', 'P2002'];
 
-/** Whether PostgreSQL has rejected a statement, and keeps the session open. Prisma has the server's code in `originalCode`. */
-function isRejectedByPostgres({ severity, code, originalCode }: Readonly<Record<string, unknown>>): boolean {
-  const state = severity === undefined ? originalCode : code;
+/** Whether PostgreSQL has rejected a statement, and keeps the session open. Prisma 6 and 7 have the server's code in `originalCode`. */
+function isRejectedByPostgres(error: Readonly<Record<string, unknown>>): boolean {
+  const { severity, code, originalCode } = error;
+  const state = isPostgresError(error) ? code : originalCode;
   return typeof state === 'string' && !isSessionEnd(severity, state);
 }
 
