@@ -14,6 +14,7 @@ import { eventually } from '../support/eventually';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { createStock, quantityOf, startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import { PrismaClient } from '../support/prisma/generated/prisma/client';
+import type { Prisma8 } from '../support/prisma/prisma-8';
 import { CONFLICT, describeWithTwin, orConflict } from '../support/typeorm/lock-bench';
 
 class Shop {
@@ -37,6 +38,23 @@ function writesOfPrisma(prisma: PrismaClient): Record<string, Work> {
     'in an extension': () => auditing.stock.count(),
     batch: () => prisma.$transaction([stock.count(), extended.stock.update(seven)]),
     transaction: () => extended.$transaction((tx) => tx.stock.update(seven)),
+  };
+}
+
+function writesOfPrisma8(db: Prisma8): Record<string, Work> {
+  const seven = { quantity: 7 };
+  const { Stock } = db.orm.public;
+  const plan = db.raw.sql`UPDATE "Stock" SET quantity = ${7}`.affectedCount().build();
+  const early = db.prepare({}, () => db.sql.public.Stock.update(seven).returning('id').build());
+  const readAll = (rows: AsyncIterable<unknown>) => Array.fromAsync(rows);
+  return {
+    query: () => Stock.where({ id: 1 }).updateFirst(seven),
+    lazy: () => Stock.where({ id: 1 }).updateAll(seven),
+    'read row by row': () => readAll(Stock.where({ id: 1 }).updateAll(seven)),
+    'of several statements': () => Stock.where((stock) => stock.quantity.lt(7)).updateFirst(seven),
+    raw: () => db.execute(plan),
+    'prepared before the start': async () => (await early).query(db.runtime(), {}),
+    transaction: () => db.transaction((tx) => tx.execute(plan)),
   };
 }
 
@@ -67,7 +85,7 @@ describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
   beforeEach(() => reset().then(() => bench.dataSource.query('DELETE FROM distributed_lock')));
 
   describe.each(injectedOn(isPostgres))('with %s', (name) => {
-    const isPrisma = name === 'injected Prisma';
+    const [isPrisma, isDrizzle] = [name === 'injected Prisma', name.includes('Drizzle')];
     let orm: InjectedOrm;
     let app: OrmApplication;
     let writes: Record<string, Work>;
@@ -75,8 +93,9 @@ describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
 
     beforeAll(async () => {
       orm = INJECTED[name](bench.server.url);
-      writes = isPrisma ? writesOfPrisma(orm.client as never) : writesOfDrizzle(orm.client as never, stock);
-      if (!isPrisma) earlyRead = (orm.client as NodePgDatabase).select().from(stock).prepare('all') as never;
+      const writesOf = isDrizzle ? writesOfDrizzle : isPrisma ? writesOfPrisma : writesOfPrisma8;
+      writes = writesOf(orm.client as never, stock);
+      if (isDrizzle) earlyRead = (orm.client as NodePgDatabase).select().from(stock).prepare('all') as never;
       app = await startWithOrm(
         { transactions: orm.transactions(), defaults: { transaction: false } },
         { providers: [orm.provider, Shop] },
@@ -194,7 +213,7 @@ describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
       });
     }
 
-    if (!isPrisma && !isPostgres) {
+    if (isDrizzle && !isPostgres) {
       it('shows an iterator the writes of the call', async () => {
         const rows: unknown[] = [];
         await locked(async () => {

@@ -6,6 +6,7 @@ import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { INJECTED, injectedOn, type InjectedOrm } from '../support/orms/injected-clients';
 import { startWithOrm, type OrmApplication } from '../support/orms/orm-application';
 import type { PrismaClient } from '../support/prisma/generated/prisma/client';
+import type { Queries } from '../support/prisma/prisma-8';
 import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 
 const bench = new LockBench();
@@ -28,10 +29,15 @@ describe.each(injectedOn(true))('a local setting with %s', (name) => {
     rowsOf(await orm.query(`SELECT coalesce(current_setting('${setting}', true), '') AS value`, tx))[0][
       'value'
     ];
-  const bind = async (setting: string, value: string, tx: unknown) =>
-    name === 'injected Prisma'
+  const bind = async (setting: string, value: string, tx: unknown) => {
+    if (name === 'injected Prisma 8') {
+      const { raw, execute } = tx as Queries;
+      return execute(raw.sql`SELECT set_config(${setting}, ${value}, ${true})`.affectedCount().build());
+    }
+    return name === 'injected Prisma'
       ? await (tx as PrismaClient).$executeRaw`SELECT set_config(${setting}, ${value}, ${true})`
       : await (tx as NodePgDatabase).execute(sql`SELECT set_config(${setting}, ${value}, ${true})`);
+  };
 
   it('ends with its transaction, as without the lock, in generated programs', async () => {
     const changes = [

@@ -22,7 +22,7 @@ describeOnDatabases('onBegin', (bench, isPostgres) => {
 
   async function start(name: InjectedName, options: InjectedClientOptions) {
     const orm = INJECTED[name](bench.server.url);
-    const transactions = (name === 'injected Prisma' ? prismaTransactions : drizzleTransactions)(
+    const transactions = (name.includes('Prisma') ? prismaTransactions : drizzleTransactions)(
       'CLIENT',
       options,
     );

@@ -25,6 +25,7 @@ import {
   type OrmApplication,
 } from '../support/orms/orm-application';
 import { openSequelize } from '../support/orms/orms';
+import { openPrisma8 } from '../support/prisma/prisma-8';
 import { StatementProxy } from '../support/statement-proxy';
 import { describeWithTwin, outcome } from '../support/typeorm/lock-bench';
 
@@ -62,11 +63,12 @@ interface Client {
   close(): Promise<unknown>;
 }
 
-const NAMES = [...CLIENT_NAMES, 'Sequelize'] as const;
+const NAMES = [...CLIENT_NAMES, 'Sequelize', 'Prisma 8'] as const;
 const READ_COMMITTED = 'read committed';
 
 function open(name: (typeof NAMES)[number], url: string): Client {
   if (name === 'Sequelize') return sequelizeOn(url);
+  if (name === 'Prisma 8') return prisma8On(url);
   const layer = DATA_LAYERS[name](url);
   const manuals = {
     async Knex() {
@@ -84,6 +86,16 @@ function open(name: (typeof NAMES)[number], url: string): Client {
     raw: (on, sql) => OWN[name].raw(on as never, sql),
     nest: name === 'Kysely' ? undefined : (tx, work) => OWN[name].transaction(tx as never, work),
     manual: manuals[name as 'Knex'],
+  };
+}
+
+function prisma8On(url: string): Client {
+  const orm = openPrisma8(url);
+  return {
+    ...orm,
+    own: (work, level) => orm.transaction(work, undefined, level),
+    raw: (on, sql) => orm.query(sql, on),
+    nest: (tx, work) => orm.transaction(work, tx),
   };
 }
 
@@ -142,7 +154,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
     );
   });
 
-  describe.each(NAMES)('of %s', (name) => {
+  describe.each(NAMES.filter((name) => isPostgres || name !== 'Prisma 8'))('of %s', (name) => {
     let db: Client;
     let app: OrmApplication;
     const start = async (options: LockModuleOptions = {}, provider?: Provider) => {
@@ -346,7 +358,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
           expect(await after((lose) => undone().then(lose).then(write))).toEqual(['LOCK_LOST', 0]);
         });
 
-      if (name === 'Prisma' || name === 'Drizzle')
+      if (name.startsWith('Prisma') || name === 'Drizzle')
         it.each<[string, Work, number]>([
           ['directly', (lose) => lose().then(write), 0],
           ['before its commit', (lose) => own((tx) => db.count(tx).then(lose)), 0],
@@ -359,7 +371,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
             2,
           ],
         ])('gives a write %s the same answer with a data layer', async (_when, work, stored) => {
-          const transactions = (name === 'Prisma' ? prismaTransactions : drizzleTransactions)('DB');
+          const transactions = (name.startsWith('Prisma') ? prismaTransactions : drizzleTransactions)('DB');
           expect(await after(work, { transactions, defaults: { transaction: false } })).toEqual([
             'LOCK_LOST',
             stored,
@@ -697,7 +709,7 @@ describeWithTwin('MariaDB', 'an own transaction without a data layer', (bench, i
         );
       });
 
-    if (name === 'Prisma' || name === 'Sequelize')
+    if (name.startsWith('Prisma') || name === 'Sequelize')
       it('leaves a spy a spy', async () => {
         const method = name === 'Prisma' ? '$transaction' : 'transaction';
         const client = db.client as Record<string, () => unknown>;

@@ -77,9 +77,14 @@ function usesHandle({ application: { setup }, manager }: Place): boolean {
 /** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
 function isLateForClient(error: unknown, { around }: Place): boolean {
   return (
-    /Transaction (is |query )?already/.test(String(error)) &&
+    /Transaction (is |query )?already|after the transaction has ended/.test(String(error)) &&
     around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
   );
+}
+
+/** Prisma 8 rejects all other work on a `tx` while a savepoint is open on it, also without the library. So parallel code begins none. */
+function hasExclusiveSavepoints({ application, manager, isParallel }: Place): boolean {
+  return application.setup.client === 'injected Prisma 8' && manager !== undefined && isParallel === true;
 }
 
 function countLoggedRollbacks(): number {
@@ -257,6 +262,7 @@ export class ProgramRun {
         });
       }
       case 'transaction':
+        if (hasExclusiveSavepoints(place)) return this.body(step.body, place);
         return this.scope('transaction', place, (inner, scope) =>
           application.transaction(
             (own) => this.workOf(scope, step.body, { ...inner, manager: own }),

@@ -93,8 +93,10 @@ describeOnDatabases('generated programs without locks', (bench, isPostgres, _isM
           const { rows, errors, isRight } = await observe(bare, program, nesting);
           const seen = await observe(beside, program, nesting);
           if (isRight) expect([seen.rows, seen.errors]).toEqual([rows, errors]);
+          // Prisma 8 rejects work on a `tx` whose savepoint is open, and the library leaves it at that.
+          if (name === 'injected Prisma 8' && !seen.isRight) expect(seen.rows).toEqual(rows);
           // A write that is not awaited may come after its rollback. All other programs are right beside the library.
-          if (!JSON.stringify(program).includes('burst')) expect(seen).toMatchObject({ isRight: true });
+          else if (!JSON.stringify(program).includes('burst')) expect(seen).toMatchObject({ isRight: true });
         }),
       120_000 + numRuns * 1_000,
     );

@@ -28,6 +28,7 @@ import { DATA_LAYERS, VARIANTS, type DataLayer } from '../../support/cls/data-la
 import { OWN } from '../../support/cls/own-transactions';
 import { mikroOrmOptions, openSequelize, StockSchema } from '../../support/orms/orms';
 import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
+import { openPrisma8 } from '../../support/prisma/prisma-8';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
 import { rowsOf, type Rows } from '../applications';
 import { Counter } from '../entities';
@@ -105,6 +106,16 @@ export const CLIENTS = {
       ...partsOf('Prisma', layer),
       transactions: prismaTransactions('CLIENT', { onBegin }),
       insert: (data, handle = layer.client) => (handle as PrismaClient).stock.create({ data }),
+    };
+  },
+
+  'Prisma 8'(url: string, hook?: StartHook): Client {
+    const orm = openPrisma8(url);
+    const onBegin = hook && ((tx: unknown) => hook((sql) => orm.query(sql, tx)));
+    return {
+      ...orm,
+      providers: [{ provide: 'CLIENT', useValue: orm.client }],
+      transactions: prismaTransactions('CLIENT', { onBegin }),
     };
   },
 

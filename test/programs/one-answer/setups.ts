@@ -66,6 +66,7 @@ export class Setup {
 const WAYS: Record<Setup['client'], readonly Setup['way'][]> = {
   TypeORM: ['with typeormLock', 'with its layer', 'alone'],
   Prisma: ['with its layer', 'under nestjs-cls', 'alone'],
+  'Prisma 8': ['with its layer', 'alone'],
   Drizzle: ['with its layer', 'under nestjs-cls', 'alone'],
   Knex: ['under nestjs-cls', 'alone'],
   Kysely: ['under nestjs-cls', 'alone'],
@@ -76,7 +77,7 @@ const WAYS: Record<Setup['client'], readonly Setup['way'][]> = {
 
 export function setupsOn(isPostgres: boolean): readonly Setup[] {
   return (Object.keys(WAYS) as Setup['client'][])
-    .filter((client) => isPostgres || !client.endsWith('postgres.js'))
+    .filter((client) => isPostgres || !/postgres\.js|Prisma 8/.test(client))
     .flatMap((client) => WAYS[client].map((way) => new Setup(client, way)));
 }
 

@@ -4,6 +4,7 @@ import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { DATA_LAYERS, VARIANTS, type DataLayer } from '../cls/data-layers';
 import type { PrismaClient } from '../prisma/generated/prisma/client';
+import { openPrisma8 } from '../prisma/prisma-8';
 import type { Orm } from './orms';
 
 export type InjectedOrm = Omit<Orm, 'add' | 'request'> &
@@ -11,6 +12,7 @@ export type InjectedOrm = Omit<Orm, 'add' | 'request'> &
 
 export const INJECTED = {
   'injected Prisma': (url: string) => prismaOf(DATA_LAYERS.Prisma(url)),
+  'injected Prisma 8': prisma8Of,
   'injected Drizzle': (url: string) => drizzleOf(DATA_LAYERS.Drizzle(url)),
   'injected Drizzle on postgres.js': (url: string) => drizzleOf(VARIANTS['Drizzle on postgres.js'](url)),
 };
@@ -23,7 +25,7 @@ export function isInjected(name: string): name is InjectedName {
 
 export function injectedOn(isPostgres: boolean): readonly InjectedName[] {
   return (Object.keys(INJECTED) as InjectedName[]).filter(
-    (name) => isPostgres || !name.endsWith('postgres.js'),
+    (name) => isPostgres || !/postgres\.js|Prisma 8/.test(name),
   );
 }
 
@@ -52,6 +54,15 @@ function prismaOf(layer: DataLayer): InjectedOrm {
         ) as never,
         maxWait: 60_000,
       }),
+  };
+}
+
+function prisma8Of(url: string): InjectedOrm {
+  const orm = openPrisma8(url);
+  return {
+    ...orm,
+    provider: { provide: 'CLIENT', useValue: orm.client },
+    transactions: (options) => prismaTransactions('CLIENT', options),
   };
 }
 

@@ -56,7 +56,7 @@ async function expectAdviceOnRowSecurity(locks: LockService): Promise<void> {
 describe.each(injectedOn(true))('onBegin of %s', (name) => {
   async function start(setting: string, url = bench.server.url) {
     const orm = INJECTED[name](url);
-    const transactions = (name === 'injected Prisma' ? prismaTransactions : drizzleTransactions)('CLIENT', {
+    const transactions = (name.includes('Prisma') ? prismaTransactions : drizzleTransactions)('CLIENT', {
       onBegin: (tx) => orm.query(`SET LOCAL ${setting}`, tx),
     });
     const { module, locks } = await startWithOrm({ transactions }, { providers: [orm.provider] });

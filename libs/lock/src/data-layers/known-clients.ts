@@ -17,9 +17,18 @@ import { guardKysely, KYSELY_WATCH } from './kysely/watch.js';
 import { MIKRO_ORM_WATCH } from './mikro-orm/watch.js';
 import { PRISMA } from './prisma/client.js';
 import { guardPrisma, PRISMA_WATCH } from './prisma/watch.js';
+import { PRISMA_8_WATCH } from './prisma-8/watch.js';
 import { SEQUELIZE_WATCH } from './sequelize/watch.js';
 
-const WATCHES = [MIKRO_ORM_WATCH, SEQUELIZE_WATCH, PRISMA_WATCH, KNEX_WATCH, KYSELY_WATCH, DRIZZLE_WATCH];
+const WATCHES = [
+  MIKRO_ORM_WATCH,
+  SEQUELIZE_WATCH,
+  PRISMA_WATCH,
+  PRISMA_8_WATCH,
+  KNEX_WATCH,
+  KYSELY_WATCH,
+  DRIZZLE_WATCH,
+];
 
 /**
  * Checks whether a Nest provider is a database client. If so, the client is patched so that the library sees its statements and
@@ -76,7 +85,7 @@ export function clientOf(tx: unknown, query: RawQuery | undefined): DatabaseClie
   const client = knownClientOf(tx);
   if (client !== undefined) return client;
   throw new LockConfigurationError(
-    'clsTransactions() knows Prisma, Drizzle, Knex and Kysely, but not Prisma 8. Tell it how your client runs a statement: ' +
-      'clsTransactions({ query: (tx, sql) => … }). For TypeORM use typeormTransactions().',
+    'clsTransactions() knows Prisma 6 and 7, Drizzle, Knex and Kysely. Tell it how your client runs a statement: ' +
+      'clsTransactions({ query: (tx, sql) => … }). For TypeORM, use typeormTransactions(). For Prisma 8, use prismaTransactions().',
   );
 }

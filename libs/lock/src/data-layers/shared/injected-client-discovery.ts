@@ -43,13 +43,11 @@ export interface ClientKind<Root extends object, Tx extends object> {
   readonly user: DatabaseUser;
   /** Returns the one object behind a client and all its extended forms. Undefined if the value is no real client, such as a mock. */
   rootOf(value: unknown): Root | undefined;
-  /** Advice that is appended to the error message if the user's token names a provider that is not a Prisma or Drizzle client. */
-  readonly hint?: string;
   /**
-   * The name of a method by which clients of this kind are recognized, such as `$transaction`. If it is set, the startup fails when a
+   * The names of methods, such as `$transaction`, of which every client of this kind has one. If they are set, the startup fails when a
    * provider is such a client but isn't named in the options. That client's writes would run outside a locked call's transaction.
    */
-  readonly methodOfClients?: string;
+  readonly methodsOfClients?: readonly string[];
   /** Lists the private members that the data layer needs, and that the installed version of the client lacks. */
   missingOf(root: Root, client: unknown): readonly string[];
   /** Returns the error to throw if the data layer doesn't support the client's database or driver. */
@@ -217,7 +215,7 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
     // check is repeated after those hooks, as it is for a missing lock table.
     throw asTableError(
       new LockConfigurationError(
-        `${kind.user} needs a client of ${kind.name}, but ${labelOf(place)} is none. ${kind.hint ?? ''}${remedy}`,
+        `${kind.user} needs a client of ${kind.name}, but ${labelOf(place)} is none. ${remedy}`,
       ),
     );
   }
@@ -249,16 +247,16 @@ class InjectedTransactions<Root extends object, Tx extends object> extends LockT
    */
   private refuseOtherClients(): void {
     const { kind } = this;
-    const { methodOfClients: method } = kind;
+    const { methodsOfClients: methods } = kind;
     const found = [...this.found.values()];
-    if (method === undefined || found.every(({ layer }) => layer === undefined)) return;
+    if (methods === undefined || found.every(({ layer }) => layer === undefined)) return;
     const names = new Set<string>();
     for (const { token, instance } of this.allProviders()) {
       for (const { field } of [{ field: undefined }, ...this.places.values()]) {
         const root = attempt(() => {
           // Only a plain field is read, because a getter of the application may have side effects.
           const value = field === undefined ? instance : ownValue(instance as object, field);
-          return method in Object(value) ? kind.rootOf(value) : undefined;
+          return methods.some((method) => method in Object(value)) ? kind.rootOf(value) : undefined;
         });
         if (root === undefined || found.some((each) => each.root === root)) continue;
         // The error below tells the user to list the other client in `dataSources`. That is impossible for a client of an unsupported

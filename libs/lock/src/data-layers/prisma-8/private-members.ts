@@ -1,0 +1,119 @@
+/**
+ * What the library uses of Prisma 8. The package may not be installed, so nothing is imported from it.
+ *
+ * A **client** (`db`) sends all its work through one **runtime**, which runs the middleware and passes SQL to one **driver**. The driver's
+ * interface is public, because each database implements it. The runtime's members are not, so the startup checks that they exist.
+ */
+import type { SqlFamily } from '../../sql/sql-text-analysis.js';
+import { missingMembers } from '../../utils/private-members.js';
+import { unbound } from '../../utils/provider-proxies.js';
+import { processGlobal } from '../../utils/process-global.js';
+
+export interface Client {
+  /** An object that only this client and its copies have. */
+  readonly stack: object;
+  readonly contract: { readonly target: string };
+  runtime(): Runtime;
+  transaction<T>(work: (tx: Tx) => PromiseLike<T>, options?: Options): Promise<T>;
+}
+
+/** What the callback of `db.transaction()` gets. */
+export interface Tx {
+  transaction<T>(work: (inner: Tx) => PromiseLike<T>): Promise<T>;
+}
+
+export interface Options {
+  readonly isolationLevel?: string | undefined;
+  readonly timeout?: number | null | undefined;
+}
+
+export interface Runtime {
+  readonly driver: Driver;
+}
+
+export interface Request {
+  readonly sql: string;
+  readonly params?: readonly unknown[] | undefined;
+}
+
+export interface Queryable {
+  /** Sends the statement when the first row is read. */
+  query(request: Request): AsyncIterable<object>;
+  /** A faster way to get all rows. Returns undefined, and sends nothing, if the client has the option `cursor`. */
+  queryAll?(request: Request): Promise<Rows> | undefined;
+  execute(request: Request): Promise<unknown>;
+}
+
+export interface Rows {
+  readonly columns: readonly string[];
+  /** Each row is a record, or the list of its values. */
+  readonly rows: readonly object[];
+}
+
+export interface Driver extends Queryable {
+  acquireConnection(): Promise<Connection>;
+}
+
+export interface Connection extends Queryable {
+  beginTransaction(options?: Options): Promise<DriverTransaction>;
+  release(): Promise<void>;
+  destroy(reason?: unknown): Promise<void>;
+}
+
+/** The driver's object for a transaction or savepoint. */
+export interface DriverTransaction extends Queryable {
+  /** The `pg` client of the connection. Only a client from a pool has `release`. */
+  readonly client?: object;
+  commit(): Promise<void>;
+  rollback(): Promise<void>;
+  savepoint(name: string): Promise<DriverTransaction>;
+}
+
+/** The runtime's object for a transaction. */
+export interface RuntimeTransaction {
+  readonly runtime: { startTransactionActivity(parent: Activity): Promise<Activity> };
+  /** The transaction and its open savepoints. */
+  readonly stack: { readonly top: { readonly activity: Activity } };
+}
+
+/** Prisma's record of a transaction or savepoint for its middleware. The records of statements are its children. */
+export interface Activity {
+  readonly activity: object;
+  readonly ctx: object;
+  acceptsChildren(): boolean;
+  adopt(child: object): object;
+  end(result: { readonly by: 'release' | 'rollback'; readonly outcome: 'succeeded' }): Promise<void>;
+}
+
+const roots = processGlobal('prisma-8-roots', () => new WeakMap<object, Client>());
+
+/**
+ * Returns the one object that stands for a client of Prisma 8 and its copies, such as a service after `Object.assign(this, db)`. Returns
+ * undefined for any other value, including a mock.
+ */
+export function rootOf(value: unknown): Client | undefined {
+  const client = Object(value) as Client;
+  const isClient = ['transaction', 'orm', 'stack', 'contract'].every((name) => name in client);
+  return isClient && typeof client.contract.target === 'string'
+    ? roots.getOrInsert(unbound(client, 'stack'), client)
+    : undefined;
+}
+
+/** The kind of database of a client. Undefined for a database whose SQL the library doesn't know, such as SQLite. */
+export function familyOf({ contract }: Client): SqlFamily | undefined {
+  return contract.target === 'postgres' ? 'postgres' : undefined;
+}
+
+/** Lists the members of the runtime that the data layer needs, and that the installed version of Prisma lacks. */
+export function missingRuntimeMembers(client: Client): readonly string[] {
+  const members = ['driver.acquireConnection', 'connection', 'parentOf', 'ea_startActivityOnRoute'];
+  return missingMembers(
+    client,
+    members.map((member) => `runtime().${member}`),
+  );
+}
+
+/** Does the same for a transaction of the runtime, which can't be checked before it has begun. */
+export function missingTransactionMembers(transaction: unknown): readonly string[] {
+  return missingMembers(transaction, ['runtime.startTransactionActivity', 'stack.top.activity']);
+}

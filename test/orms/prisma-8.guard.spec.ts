@@ -1,0 +1,388 @@
+/** What only Prisma 8 has. The suites of all clients, such as `test/contract/transactions`, have the rest. */
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { SqlMiddleware } from '@prisma/orm-postgres/family-runtime';
+import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
+import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { Client, Pool } from 'pg';
+import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
+import { eventually } from '../support/eventually';
+import { notRun } from '../support/not-run';
+import { createStock, quantityOf, startWithOrm, times } from '../support/orms/orm-application';
+import {
+  connectPrisma8,
+  countOnPrisma8 as count,
+  CREATE_SALE,
+  rawOnPrisma8,
+  type Prisma8,
+  type Queries,
+} from '../support/prisma/prisma-8';
+import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
+
+const bench = new LockBench();
+const cleanUps: (() => Promise<unknown>)[] = [];
+
+beforeAll(async () => {
+  await bench.open(anyPostgres);
+  await bench.dataSource.query(CREATE_SALE);
+});
+beforeEach(() => createStock(bench).then(() => bench.dataSource.query('DELETE FROM "Sale"')));
+afterEach(async () => {
+  for (const each of cleanUps.splice(0).reverse()) await each();
+});
+afterAll(() => bench.close());
+
+class Shop {
+  @DistributedLock('stock', { transaction: false })
+  async sell(work: () => unknown, _tx?: unknown) {
+    return await work();
+  }
+}
+
+function connect(options: object = {}) {
+  const db = connectPrisma8({ ...(!('pg' in options) && { url: bench.server.url }), ...options });
+  cleanUps.push(() => db.close());
+  return db;
+}
+
+async function start(db = connect(), options: LockModuleOptions = {}, others: object[] = []) {
+  const providers = [db, ...others].map((useValue, index) => ({ provide: `DB${index || ''}`, useValue }));
+  const app = await startWithOrm(
+    { transactions: prismaTransactions('DB'), ...options },
+    { providers: [...providers, Shop] },
+  );
+  cleanUps.push(() => app.module.close());
+  const locked = (work: () => unknown, key = 'stock') =>
+    app.locks.run(key, async () => await work(), { transaction: true });
+  return { ...app, db, locked, shop: app.module.get(Shop) };
+}
+
+const fails = () => Promise.reject(new Error('declined'));
+const caught = (work: PromiseLike<unknown>) =>
+  Promise.resolve(work).then(
+    () => 'fine',
+    (error: Error & { sqlState?: string; code?: string }) => error.sqlState ?? error.code ?? error.message,
+  );
+const idsOf = async (table: string) =>
+  (await bench.dataSource.query<{ id: number }[]>(`SELECT id FROM "${table}" ORDER BY id`)).map(
+    ({ id }) => id,
+  );
+const sell = (on: Queries, id: number) => on.orm.public.Sale.create({ id, stockId: 1 });
+const nestedWrite = (on: Queries, id: number, sales: number[]) =>
+  on.orm.public.Stock.create({
+    id,
+    quantity: 0,
+    sales: (related) => related.create(sales.map((each) => ({ id: each }))),
+  });
+
+describe('a write with related rows', () => {
+  it('runs beside other writes of a locked method, and is undone alone if it fails', async () => {
+    const { db, locked } = await start();
+    const results = await locked(() =>
+      Promise.all(
+        [
+          nestedWrite(db, 2, [20, 21]),
+          nestedWrite(db, 3, [30, 30]),
+          sell(db, 1),
+          nestedWrite(db, 4, [40]),
+        ].map(caught),
+      ),
+    );
+    expect([results, await idsOf('Stock'), await idsOf('Sale')]).toEqual([
+      ['fine', '23505', 'fine', 'fine'],
+      [1, 2, 4],
+      [1, 20, 21, 40],
+    ]);
+  });
+
+  it('is undone with the locked call, on the client and on a tx', async () => {
+    const { db, locked } = await start();
+    const work = () => nestedWrite(db, 2, [20]).then(() => db.transaction((tx) => nestedWrite(tx, 3, [30])));
+    await expect(locked(() => work().then(fails))).rejects.toThrow('declined');
+    expect([await idsOf('Stock'), await idsOf('Sale')]).toEqual([[1], []]);
+  });
+
+  it.each(['with', 'without'])(
+    'stores nothing as the first write after a lost lock, %s the data layer',
+    async (layer) => {
+      const { db, shop, lose } = await start(connect(), layer === 'with' ? {} : { transactions: undefined });
+      const result = await caught(shop.sell(() => lose('stock').then(() => nestedWrite(db, 2, [20]))));
+      expect([result, await idsOf('Stock')]).toEqual(['LOCK_LOST', [1]]);
+    },
+  );
+
+  it('is finished after the commit if it was not awaited, and a middleware delays it', async () => {
+    const committed = gate();
+    const slow: SqlMiddleware = {
+      name: 'slow',
+      familyId: 'sql',
+      activityStarted: ({ kind }) => (String(kind) === 'orm-call' ? committed.passed : undefined),
+    };
+    const { db, locked } = await start(connect({ middleware: [slow] }));
+    let late: unknown;
+    await locked(() => void (late = caught(nestedWrite(db, 2, [20]))));
+    committed.open();
+    expect([await late, await idsOf('Sale')]).toEqual(['fine', [20]]);
+  });
+});
+
+it('rolls back to the right savepoint, after an inner one was rolled back', async () => {
+  const { db, locked } = await start();
+  const inner = (id: number) =>
+    db.transaction((tx) => caught(tx.transaction((on) => sell(on, id).then(fails))));
+  await locked(() =>
+    db.transaction(async (tx) => {
+      await sell(tx, 1);
+      await caught(
+        tx.transaction((on) =>
+          sell(on, 2)
+            .then(() => inner(3))
+            .then(fails),
+        ),
+      );
+    }),
+  );
+  expect(await idsOf('Sale')).toEqual([1]);
+});
+
+describe('a middleware', () => {
+  /** Records how each INSERT has ended, by the id of its row. A cache stores and drops its entries by that. */
+  function recorder() {
+    const outcomes: Record<string, string> = {};
+    const key = Symbol('id');
+    const middleware: SqlMiddleware = {
+      name: 'recorder',
+      familyId: 'sql',
+      beforeEncode: ({ params }, context) => void (context.state(key)['id'] = params[0]),
+      activityFinalized({ kind }, { outcome }, context) {
+        if (kind === 'statement')
+          outcomes[String(context.state(key)['id'])] =
+            `${context.inTransaction() ? 'inside' : 'outside'}, ${outcome}`;
+      },
+    };
+    return { outcomes, middleware: [middleware] };
+  }
+
+  it('learns at the end of a locked call which of its statements are stored', async () => {
+    const { outcomes, middleware } = recorder();
+    const { db, locked } = await start(connect({ middleware }));
+    const insert = (id: number) =>
+      db.execute(db.raw.sql`INSERT INTO "Sale" VALUES (${id}, 1)`.affectedCount().build());
+    await locked(async () => {
+      await sell(db, 1).then(() => insert(2));
+      await locked(() => sell(db, 3), 'other');
+      await caught(locked(() => sell(db, 4).then(fails), 'other'));
+      await caught(db.transaction(() => insert(5).then(fails)));
+      await db.transaction((tx) => caught(tx.transaction(() => sell(db, 6).then(fails))));
+      await outsideLocks(() => sell(db, 7));
+      expect(Object.keys(outcomes)).toEqual(['4', '5', '6', '7']);
+    });
+    await caught(locked(() => sell(db, 8).then(fails)));
+    const [stored, undone] = ['inside, committed', 'inside, rolled-back'];
+    expect(outcomes).toEqual({
+      1: stored,
+      2: stored,
+      3: stored,
+      4: undone,
+      5: undone,
+      6: undone,
+      7: 'outside, committed',
+      8: undone,
+    });
+    expect(await idsOf('Sale')).toEqual([1, 2, 3, 7]);
+  });
+
+  it('that throws after the COMMIT does not make the call look rolled back', async () => {
+    const failing: SqlMiddleware = {
+      name: 'failing',
+      familyId: 'sql',
+      activityEnded: ({ kind }) => (kind === 'transaction' ? fails() : undefined),
+    };
+    const { db, locked } = await start(connect({ middleware: [failing] }));
+    const receipt = jest.fn();
+    await expect(locked(() => sell(db, 1).then(() => afterCommit(receipt)))).rejects.toThrow('declined');
+    await eventually('the receipt', () => receipt.mock.calls.length === 1);
+    expect(await idsOf('Sale')).toEqual([1]);
+  });
+});
+
+describe('with the option cursor', () => {
+  const withRows = async (options?: LockModuleOptions) => {
+    await bench.dataSource.query('INSERT INTO "Stock" SELECT id, 0 FROM generate_series(2, 9) AS id');
+    return start(connect({ cursor: { batchSize: 2 } }), options);
+  };
+
+  it('a locked method can write in a loop over the rows', async () => {
+    const { db, locked } = await withRows();
+    await locked(async () => {
+      for await (const { id } of db.orm.public.Stock.all()) await sell(db, id);
+    });
+    expect(await idsOf('Sale')).toHaveLength(9);
+  });
+
+  it('a lock without a transaction, and a transaction without a lock, read in batches', async () => {
+    const { db, shop } = await withRows();
+    await bench.dataSource.query('CREATE SEQUENCE rows_read');
+    const readOne = async (on: Queries) => {
+      const plan = db.raw.sql`SELECT nextval('rows_read') FROM "Stock"`.affectedCount().build();
+      const rows = on.query(plan)[Symbol.asyncIterator]();
+      await rows.next().then(() => rows.return?.());
+    };
+    await shop.sell(() => readOne(db));
+    await db.transaction(readOne);
+    expect(await bench.dataSource.query('SELECT last_value FROM rows_read')).toEqual([{ last_value: '4' }]);
+  });
+
+  it('outsideLocks() reads its rows outside the transaction', async () => {
+    const { db, locked } = await withRows();
+    const seen = await locked(() =>
+      sell(db, 1).then(() => Array.fromAsync(outsideLocks(() => db.orm.public.Sale.all()))),
+    );
+    expect(seen).toEqual([]);
+  });
+});
+
+describe("Prisma's transactionOptions", () => {
+  it('end a locked call at their timeout, which keeps its lock until the method has ended', async () => {
+    const { db, locked, isHeld } = await start(connect({ transactionOptions: { timeout: 1_000 } }));
+    let seen: unknown;
+    const call = locked(async () => {
+      await caught(sell(db, 1));
+      await eventually(
+        'the timeout',
+        async () => (await caught(rawOnPrisma8(db, 'DELETE FROM "Sale" WHERE false'))) !== 'fine',
+      );
+      await sleep(50);
+      seen = [await caught(sell(db, 2)), isHeld('stock')];
+    });
+    const result = await caught(call);
+    if (result === 'LOCK_UNAVAILABLE')
+      notRun('The machine is so busy that the timeout came before the method.');
+    expect([result, await idsOf('Sale')]).toEqual(['RUNTIME.TRANSACTION_TIMEOUT', []]);
+    expect(seen).toEqual(['RUNTIME.TRANSACTION_TIMEOUT', true]);
+  });
+
+  it('give a locked call their isolation level, which a nested transaction may repeat', async () => {
+    const { db, locked } = await start(connect({ transactionOptions: { isolationLevel: 'Serializable' } }));
+    const level = (on: Queries) => rawOnPrisma8(on, 'SHOW transaction_isolation');
+    const options = { isolationLevel: 'Serializable', timeout: 1 };
+    const seen = await locked(() => db.transaction((tx) => sleep(20).then(() => level(tx)), options));
+    expect(seen).toEqual([{ transaction_isolation: 'serializable' }]);
+  });
+});
+
+describe("a lock that is lost in the application's transaction", () => {
+  it('frees the connection at once, and is named by the next query on a tx', async () => {
+    const { db, locked, lose } = await start(connect({ poolOptions: { max: 1 } }));
+    let late: unknown;
+    const work = (tx: Queries) =>
+      locked(async () => {
+        await sell(tx, 1).then(() => lose('stock'));
+        await outsideLocks(() => sell(db, 2));
+        late = await caught(sell(tx, 3));
+      });
+    expect(await caught(db.transaction((tx) => tx.transaction(work)))).toBe('LOCK_LOST');
+    expect([late, await idsOf('Sale')]).toEqual(['LOCK_LOST', [2]]);
+  });
+});
+
+describe("the application's wrapper of db.transaction()", () => {
+  type Work = (tx: Queries) => Promise<unknown>;
+  type Wrap = (begin: (around?: Work) => Promise<unknown>, work: Work) => Promise<unknown>;
+  const wrapped = (db: Prisma8, wrap: Wrap) =>
+    ({
+      ...db,
+      transaction: (work: Work, options?: object) =>
+        wrap((around) => db.transaction(around ?? work, options), work),
+    }) as Prisma8;
+
+  it('can send statements before and after the callback, also of a locked call', async () => {
+    let id = 100;
+    const audit: Wrap = (begin, work) =>
+      begin(async (tx) => {
+        await sell(tx, ++id);
+        const result = await work(tx);
+        return sell(tx, ++id).then(() => result);
+      });
+    const original = connect();
+    const { db, locked, shop, isHeld } = await start(wrapped(original, audit), {}, [original]);
+    await locked(() => db.transaction((tx) => sell(tx, 1)));
+    const isKept = await db.transaction((tx) => shop.sell(() => sell(tx, 2)).then(() => isHeld('stock')));
+    expect([isKept, await idsOf('Sale')]).toEqual([true, [1, 2, 101, 102, 103, 104, 105, 106]]);
+  });
+
+  it('retries a transaction without a lock, but never a locked method', async () => {
+    const { db, locked } = await start(wrapped(connect(), (begin) => begin().catch(() => begin())));
+    let attempts = 0;
+    const work = (on: Queries) => sell(on, ++attempts).then(() => attempts % 2 === 1 && fails());
+    await db.transaction(work);
+    await expect(locked(() => work(db))).rejects.toThrow('declined');
+    expect([attempts, await idsOf('Sale')]).toEqual([3, [2]]);
+  });
+
+  it("can't commit a failed call by swallowing its error", async () => {
+    const { db, locked } = await start(
+      wrapped(connect(), (begin, work) => begin((tx) => work(tx).catch(() => undefined))),
+    );
+    await expect(locked(() => sell(db, 1).then(fails))).rejects.toThrow('declined');
+    expect(await idsOf('Sale')).toEqual([]);
+  });
+});
+
+it('rejects a write of a locked method on a connection of its own', async () => {
+  const { db, locked } = await start();
+  const call = locked(async () => {
+    const connection = await db.runtime().connection();
+    await connection
+      .execute(db.raw.sql`DELETE FROM "Stock"`.affectedCount().build())
+      .finally(() => connection.release());
+  });
+  await expect(call).rejects.toThrow('it would run outside the transaction');
+  expect(await idsOf('Stock')).toEqual([1]);
+});
+
+describe('the setup', () => {
+  it("works with the application's pool and sqlLock()", async () => {
+    const pg = new Pool({ connectionString: bench.server.url });
+    cleanUps.push(() => pg.end());
+    const { db, locked } = await start(connect({ pg }), { strategy: sqlLock({ url: bench.server.url }) });
+    await times(8, () => locked(() => count(db)));
+    expect(await quantityOf(bench)).toBe(8);
+  });
+
+  it('rejects a locked call on a single pg.Client, whose transaction other requests would share', async () => {
+    const pg = new Client({ connectionString: bench.server.url });
+    cleanUps.push(() => pg.end());
+    const { db, locked } = await start(connect({ pg }));
+    await expect(locked(() => count(db))).rejects.toThrow('needs a pool');
+    expect(await quantityOf(bench)).toBe(0);
+  });
+
+  it('finds a client that gets its address later', async () => {
+    const { db, locked } = await start(connect({ url: undefined }));
+    await db.connect({ url: bench.server.url });
+    await expect(locked(() => count(db).then(fails))).rejects.toThrow('declined');
+    expect(await quantityOf(bench)).toBe(0);
+  });
+
+  it('does not start beside a second client, whose writes a rollback would miss', async () => {
+    await expect(start(connect(), {}, [connect()])).rejects.toThrow(
+      'other clients of Prisma among the providers: DB1',
+    );
+  });
+
+  it('does not start if Prisma has renamed a member of its runtime', async () => {
+    const db = connect();
+    Object.assign(db.runtime(), { parentOf: undefined });
+    await expect(start(db)).rejects.toThrow('This version of Prisma has no runtime().parentOf');
+  });
+
+  it('is not needed to keep a lock until the commit, even if Prisma hides its driver', async () => {
+    const { db, shop } = await start(
+      { ...connect(), runtime: () => ({}) as never },
+      { transactions: undefined },
+    );
+    await times(6, () => db.transaction((tx) => shop.sell(() => count(tx)).then(() => sleep(10))));
+    expect(await quantityOf(bench)).toBe(6);
+  });
+});
