@@ -28,6 +28,7 @@ export interface Scene extends SceneOutline {
 
 const GOAL = 5;
 const LONG_STATEMENT_GOAL = 3;
+const NO_LOCK_GOAL = 1.5;
 /** The length of an inline value, with its quotes and separators. */
 const VALUE_BYTES = 50;
 const STATEMENT_SIZES = {
@@ -36,6 +37,40 @@ const STATEMENT_SIZES = {
 };
 
 export const SCENES = {
+  sale: {
+    title: () => 'a sale',
+    sizes: [1],
+    goals: { 1: GOAL },
+    prepare:
+      ({ locking }) =>
+      () =>
+        locking.lock(0, async (session) => {
+          const quantity = await session.readQuantity(0);
+          await session.writeQuantity(0);
+          return quantity === QUANTITY;
+        }),
+  },
+
+  queryWithoutLock: {
+    title: () => 'no lock: a small query',
+    sizes: [1],
+    goals: { 1: NO_LOCK_GOAL },
+    prepare:
+      ({ client }) =>
+      async () =>
+        (await client.readQuantity(0)) === QUANTITY,
+  },
+
+  transactionWithoutLock: {
+    title: (size) => `no lock: a transaction, ${counted(size, 'row')}`,
+    sizes: [10, 10_000],
+    goals: { 10: NO_LOCK_GOAL, 10_000: NO_LOCK_GOAL },
+    prepare:
+      ({ client }, size) =>
+      () =>
+        client.transaction(async (session) => (await session.findStocks(size)).length === size),
+  },
+
   queries: {
     title: (size) => counted(size, 'small query', 'small queries'),
     sizes: [10, 100, 1_000],

@@ -27,7 +27,8 @@ export interface Database {
 
 /** Loads only the ORM of the setup, because the startup is measured too. */
 export async function openDatabase({ setup, databaseUrl }: ApplicationInput): Promise<Database> {
-  return setup.orm === 'Prisma'
+  if (setup.orm === 'Prisma 8') return (await import('./prisma-8-database.js')).openPrisma8(databaseUrl);
+  return setup.orm === 'Prisma 7'
     ? (await import('./prisma-database.js')).openPrisma(databaseUrl)
     : (await import('./typeorm-database.js')).openTypeorm(databaseUrl);
 }

@@ -19,7 +19,7 @@ export async function lockingWithLibrary(
       ? (await import('nestjs-distributed-lock/redis')).redisLock({ url: redisUrl, afterRestart: 'seen' })
       : (await import('nestjs-distributed-lock/typeorm')).typeormLock();
   const transactions =
-    setup.orm === 'Prisma'
+    setup.orm !== 'TypeORM'
       ? (await import('nestjs-distributed-lock/prisma')).prismaTransactions('PRISMA')
       : (await import('nestjs-distributed-lock/typeorm')).typeormTransactions();
   let locks: LockService;

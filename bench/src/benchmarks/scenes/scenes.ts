@@ -33,7 +33,7 @@ export const scenes: Benchmark = {
   subject:
     'statements, results, nested calls, keys, jobs, the interceptor and the startup, against the work by hand',
   // The startups come on top.
-  seconds: 70,
+  seconds: 100,
   run,
 };
 

@@ -4,7 +4,7 @@ export interface Setup {
   readonly name: string;
   readonly title: string;
   readonly strategy: 'typeormLock' | 'redisLock';
-  readonly orm: 'TypeORM' | 'Prisma';
+  readonly orm: 'TypeORM' | 'Prisma 7' | 'Prisma 8';
   readonly server: 'PostgreSQL' | 'MySQL';
 }
 
@@ -18,7 +18,8 @@ export const SETUPS: readonly Setup[] = [
   },
   { name: 'redisLock', title: 'redisLock', strategy: 'redisLock', orm: 'TypeORM', server: 'PostgreSQL' },
   { name: 'mysql', title: 'MySQL', strategy: 'typeormLock', orm: 'TypeORM', server: 'MySQL' },
-  { name: 'prisma', title: 'Prisma', strategy: 'redisLock', orm: 'Prisma', server: 'PostgreSQL' },
+  { name: 'prisma7', title: 'Prisma 7', strategy: 'redisLock', orm: 'Prisma 7', server: 'PostgreSQL' },
+  { name: 'prisma8', title: 'Prisma 8', strategy: 'redisLock', orm: 'Prisma 8', server: 'PostgreSQL' },
 ];
 
 /** What a process needs to start its application. */
