@@ -1,8 +1,6 @@
 /** What a page tells its reader to add to an application. A page's test adds just that, so a step that the page omits fails the test. */
-import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
 import type { Type } from '@nestjs/common';
-import { blocksOf, ROOT } from './page';
+import { blocksOf, markdownOf } from './page';
 
 const LISTS = ['imports', 'controllers', 'providers'] as const;
 
@@ -13,7 +11,7 @@ export type Additions<Item> = Record<(typeof LISTS)[number], Item[]>;
 
 /** The names that a page adds to each list of the reader's module. */
 export function additionsOf(page: string): Additions<string> {
-  return additionsIn(readFileSync(join(ROOT, page), 'utf8'));
+  return additionsIn(markdownOf(page));
 }
 
 export function additionsIn(markdown: string): Additions<string> {

@@ -25,8 +25,11 @@ it('shows all tables for Drizzle', () => {
   expect(drizzleTablesOf(['docs/orms/drizzle.md', REFERENCE])).toEqual({ ...TABLES, stock: STOCK });
 });
 
-it('shows all tables for Prisma', () => {
-  expect(prismaTablesOf(['docs/orms/prisma.md', REFERENCE])).toEqual({ ...TABLES, Stock: STOCK });
+it.each([7, 8])('shows all tables for Prisma %i', (version) => {
+  expect(prismaTablesOf([`docs/orms/prisma.md#${version}`, `${REFERENCE}#${version}`])).toEqual({
+    ...TABLES,
+    Stock: STOCK,
+  });
 });
 
 describeOnDatabases('the table from such a model', (bench) => {

@@ -10,7 +10,8 @@ import { anyPostgres, LockBench } from '../support/typeorm/lock-bench';
 import { blocksOf, loaderOf } from './page';
 
 const PAGE = 'docs/guides/tenants.md';
-const load = loaderOf([PAGE, 'docs/orms/prisma.md']);
+const PAGES = [PAGE, 'docs/orms/prisma.md'];
+const load = loaderOf(PAGES);
 const tenant = load('./tenant')['tenant'] as AsyncLocalStorage<string>;
 
 class Batches {
@@ -31,7 +32,7 @@ beforeAll(async () => {
 afterAll(() => bench.close());
 
 describe.each(injectedOn(true))('row-level security with %s', (name) => {
-  const client = name === 'injected Prisma' ? 'prisma' : 'drizzle';
+  const client = name.includes('Drizzle') ? 'drizzle' : name === 'injected Prisma' ? 'prisma' : 'db';
   let orm: InjectedOrm;
   let app: OrmApplication;
 
@@ -40,8 +41,17 @@ describe.each(injectedOn(true))('row-level security with %s', (name) => {
     orm = INJECTED[name](
       Object.assign(new URL(bench.server.url), { username: 'shop', password: 'shop' }).href,
     );
-    const transactions = load(`./${client}-tenant`)['transactions'] as LockTransactionsFactory;
-    const token = client === 'prisma' ? (load('./prisma.module')['PrismaService'] as Type) : 'DRIZZLE';
+    const instead = {
+      './tenant': { tenant },
+      './prisma/db': { db: orm.client },
+      './prisma.module': load('./prisma.module'),
+    };
+    const transactions = loaderOf(PAGES, instead)(`./${client}-tenant`)[
+      'transactions'
+    ] as LockTransactionsFactory;
+    const token = { prisma: load('./prisma.module')['PrismaService'] as Type, db: 'DB', drizzle: 'DRIZZLE' }[
+      client
+    ];
     const providers = [{ provide: token, useValue: orm.client }, Batches];
     app = await startWithOrm({ transactions }, { providers });
   });

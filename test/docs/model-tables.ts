@@ -16,14 +16,18 @@ const column = (name: string, type: string, isRequired: boolean, isKey: boolean,
     .filter(Boolean)
     .join(' ');
 
+/** The SQL type of a field without `@db`. Prisma 8 names a storage type in brackets. */
+const storageOf = (type: string) =>
+  type === 'String' ? 'text' : type.replace(/^String\(storage: (\w+), length: (\d+)\)/, '$1($2)');
+
 export function prismaTablesOf(pages: readonly string[]): Tables {
   const schema = pages.flatMap((page) => blocksOf(page, 'prisma')).join('');
   const tables = [...schema.matchAll(/^model (\w+) \{(.*?)^\}/gms)].map(([, model, fields]) => [
     /@@map\("(\w+)"\)/.exec(fields)?.[1] ?? model,
-    [...fields.matchAll(/^ {2}(\w+) +(\S+)(.*)/gm)].map(([, name, type, rest]) =>
+    [...fields.matchAll(/^ {2}(\w+) +(\w+(?:\(.*?\))?\??)(.*)/gm)].map(([, name, type, rest]) =>
       column(
         name,
-        (/@db\.(\S+)/.exec(rest)?.[1] ?? type).toLowerCase(),
+        (/@db\.(\S+)/.exec(rest)?.[1] ?? storageOf(type)).toLowerCase(),
         !type.endsWith('?'),
         rest.includes('@id'),
         /@default\((.*?)\)/.exec(rest)?.[1],

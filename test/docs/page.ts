@@ -41,9 +41,19 @@ export function snippetsIn(document: string, language: string): readonly Snippet
   }));
 }
 
+/** Prisma's pages end with its earlier versions, whose code and models are alternatives to those of Prisma 8. */
+const EARLIER_PRISMA = '### Prisma 6 and 7';
+
+/** The text of a page. `PAGE#8` stands for the part of a page on Prisma 8, and `PAGE#7` for the part on the versions before it. */
+export function markdownOf(document: string): string {
+  const [path, version] = document.split('#');
+  const text = readFileSync(join(ROOT, path), 'utf8');
+  return version === undefined ? text : text.split(EARLIER_PRISMA)[version === '8' ? 0 : 1];
+}
+
 /** A file of `docs/examples` counts as a block of TypeScript, at the place of its link. */
 export function blocksOf(document: string, language: string): readonly string[] {
-  const tokens = new MarkdownIt().parse(readFileSync(join(ROOT, document), 'utf8'), {});
+  const tokens = new MarkdownIt().parse(markdownOf(document), {});
   return tokens.flatMap(({ type, info, content, children }) => {
     if (type === 'fence') return info.trim() === language ? content : [];
     return language === 'ts' ? examplesOf(document, children ?? []) : [];

@@ -31,11 +31,11 @@ const ON_POSTGRES_JS = {
 
 const COMMON_PAGE = 'docs/orms/nestjs-cls.md';
 
-const pageOf = (name: string) => `docs/orms/${name}.md`;
+const pageOf = (name: string) => `docs/orms/${name}.md${name === 'prisma' ? '#7' : ''}`;
 
 /** `name` names the page. These clients have a layer of their own, and their adapter on the common page. */
 const WITH_LAYER = [
-  { title: 'Prisma', name: 'prisma', instead: {} },
+  { title: 'Prisma 7', name: 'prisma', instead: {} },
   { title: 'Drizzle on node-postgres', name: 'drizzle', instead: {} },
   { title: 'Drizzle on postgres.js', name: 'drizzle', instead: ON_POSTGRES_JS },
 ] as const;
@@ -106,11 +106,11 @@ describe('the guide', () => {
   });
 
   /** Empties the database, and creates the tables of a page, with three items. */
-  async function createTables(name: string): Promise<void> {
+  async function createTables(name: string, statements?: readonly string[]): Promise<void> {
     // Prisma's table has the name of its model.
     table = name === 'prisma' ? '"Stock"' : 'stock';
     await database.query('DROP SCHEMA public CASCADE; CREATE SCHEMA public');
-    for (const statement of await schemaOf(name)) await database.query(statement);
+    for (const statement of statements ?? (await schemaOf(name))) await database.query(statement);
     await database.query(`INSERT INTO ${table} VALUES (1, 3)`);
   }
 
@@ -160,6 +160,17 @@ describe('the guide', () => {
       );
       expect(await quantities()).toEqual([23]);
     });
+  });
+
+  it('sells no more than there is with Prisma 8', async () => {
+    const eight = 'docs/orms/prisma.md#8';
+    await createTables('prisma', statementsOf(prismaTablesOf([eight])));
+    const page = loaderOf(eight);
+    const app = await NestFactory.createApplicationContext(
+      { module: class {}, ...metadataOf(eight, page) },
+      { logger: ['error'], abortOnError: false },
+    );
+    await expectToSellOut(app.get(serviceOf(page, 'db'))).finally(() => app.close());
   });
 
   it.each(['knex', 'kysely'])('sells no more than there is with %s', async (name) => {

@@ -3,6 +3,7 @@ import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { drizzleTransactions, type InjectedClientOptions } from 'nestjs-distributed-lock/drizzle';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { Prisma } from '../support/prisma/generated/prisma/client';
+import type { Queries } from '../support/prisma/prisma-8';
 
 it('types the tx of onBegin, with and without an annotation', () => {
   const released: InjectedClientOptions = { field: 'db' };
@@ -12,6 +13,7 @@ it('types the tx of onBegin, with and without an annotation', () => {
       onBegin: (tx: Prisma.TransactionClient) => tx.stock.count(),
       dataSources: { reports: { token: 'REPORTS', onBegin: (tx) => tx.$executeRaw(Prisma.sql`SELECT 1`) } },
     }),
+    prismaTransactions('DB', { onBegin: (tx: Queries) => tx.orm.public.Stock.first() }),
     // @ts-expect-error: this is a method of Drizzle.
     prismaTransactions('DB', { onBegin: (tx) => void tx.execute }),
     drizzleTransactions('DB', {
@@ -21,5 +23,5 @@ it('types the tx of onBegin, with and without an annotation', () => {
     // @ts-expect-error: a text is no transaction.
     drizzleTransactions('DB', { onBegin: (tx: string) => tx }),
   ];
-  expect(factories).toEqual(Array(5).fill(expect.any(Function)));
+  expect(factories).toEqual(Array(6).fill(expect.any(Function)));
 });

@@ -34,7 +34,7 @@ async function generate(folder: string, generator: string, datasource: string): 
     `generator client {\nprovider = "prisma-client-js"\n${generator}\n}`,
     `datasource db {\n${datasource}\n}`,
     ...['docs/orms/prisma.md', 'docs/edge-cases/prisma-drizzle.md'].flatMap((page) =>
-      blocksOf(page, 'prisma'),
+      blocksOf(`${page}#7`, 'prisma'),
     ),
   ];
   writeFileSync(join(folder, 'schema.prisma'), schema.join('\n'));

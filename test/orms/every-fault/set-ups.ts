@@ -2,6 +2,7 @@
  * Every set-up of `transaction: true` that the manual gives, made from the code of its pages. That code is changed only to use another
  * driver or strategy, and to switch on the client's time-outs, which expire only when a test says so.
  */
+import { join } from 'node:path';
 import { MikroORM, Utils } from '@mikro-orm/core';
 import type { SqlEntityManager } from '@mikro-orm/postgresql';
 import type { INestApplicationContext, Type } from '@nestjs/common';
@@ -12,8 +13,9 @@ import { type Kysely, sql as kyselySql } from 'kysely';
 import type { DataLayer } from 'nestjs-distributed-lock';
 import { Sequelize } from 'sequelize-typescript';
 import { DataSource } from 'typeorm';
-import { compiled, loaderOf } from '../../docs/page';
+import { compiled, loaderOf, PRISMA_FOLDER } from '../../docs/page';
 import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
+import { rawOnPrisma8, type Queries } from '../../support/prisma/prisma-8';
 import { LIMITS } from './time-outs';
 
 export type Database = 'PostgreSQL' | 'MariaDB' | 'MySQL';
@@ -84,7 +86,7 @@ export function setUpsOn(database: Database): readonly SetUp[] {
     kysely(database),
     prismaThroughCls(database),
     ...drizzles.map(drizzleThroughCls),
-    ...(isPostgres ? [ownLayer()] : []),
+    ...(isPostgres ? [prisma8(), ownLayer()] : []),
   ];
 }
 
@@ -183,6 +185,30 @@ function prisma(database: Database): SetUp {
       return {
         send: (sql) => sendOnPrisma(db, sql),
         transaction: (work) => db.$transaction((tx) => work((sql) => sendOnPrisma(tx, sql)), PATIENTLY),
+      };
+    },
+  };
+}
+
+function prisma8(): SetUp {
+  return {
+    ...onDriver('PostgreSQL', []),
+    name: 'Prisma 8',
+    pages: ['docs/orms/prisma.md'],
+    // The page imports the client from a file that Prisma writes. Each application needs a client of its own.
+    changes: [
+      [
+        "import { db } from './prisma/db.js';",
+        `import { connectPrisma8 } from '${join(PRISMA_FOLDER, 'prisma-8')}';
+      const db = connectPrisma8({ url: process.env['DATABASE_URL'] });`,
+      ],
+    ],
+    imports: (load) => [load('./db.module')['DatabaseModule'], load('./db-locks')['locks']],
+    client(app) {
+      const db = app.get<Queries>('DB');
+      return {
+        send: (sql) => rawOnPrisma8(db, sql),
+        transaction: (work) => db.transaction((tx) => work((sql) => rawOnPrisma8(tx, sql))),
       };
     },
   };
