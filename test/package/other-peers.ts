@@ -21,6 +21,7 @@ const OLDER = [
   ...['core', 'mariadb', 'migrations', 'mysql', 'postgresql'].map((name) => `@mikro-orm/${name}@6.6.17`),
   ...['@mikro-orm/nestjs@6', 'nestjs-cls@6', '@nestjs-cls/transactional@3'],
   ...['drizzle-orm', 'prisma', 'typeorm'].map((name) => `@nestjs-cls/transactional-adapter-${name}@1`),
+  ...['postgres', 'family-sql', 'framework', 'target-postgres'].map((name) => `@prisma/orm-${name}@8.0`),
   ...['kysely@0.28', 'postgres@3', 'typeorm-transactional@0.5'],
 ];
 

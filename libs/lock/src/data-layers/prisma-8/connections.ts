@@ -41,8 +41,8 @@ export class PooledTransaction {
 
   private async begin(options: Options | undefined): Promise<DriverTransaction> {
     const native = (this.native = await this.connection.beginTransaction(options));
-    if (this.isOfLock && !('release' in Object(native.client)))
-      await native.rollback().then(refuseSingleClient);
+    const client = this.isOfLock ? await native.acquireClient?.() : undefined;
+    if (client !== undefined && !('release' in client)) await native.rollback().then(refuseSingleClient);
     const session = { pool: this.pool, isolation: options?.isolationLevel, savepoints: 0, isOpen: true };
     this.handle = Object.assign(new Handle(native, session), { isGated: false });
     return this.handle.asDriverTransaction({

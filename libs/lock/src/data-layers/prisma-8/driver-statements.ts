@@ -39,11 +39,15 @@ export function queryableOf(send: Send, readsAtOnce: () => boolean): Required<Qu
     queryAll: (request) => (readsAtOnce() ? send(request, readAll) : undefined),
     query: (request) => ({
       [Symbol.asyncIterator]() {
-        let rows: AsyncIterator<object> | undefined;
+        const isAtOnce = readsAtOnce();
+        let rows: AsyncIterator<object> | Iterator<object> | undefined;
+        const readFirst = async (on: Queryable, given: Request): Promise<IteratorResult<object>> => {
+          const source = on.query(given);
+          rows = isAtOnce ? (await Array.fromAsync(source)).values() : source[Symbol.asyncIterator]();
+          return rows.next();
+        };
         return {
-          next: () =>
-            rows?.next() ??
-            send(request, (on, given) => (rows = on.query(given)[Symbol.asyncIterator]()).next()),
+          next: () => (rows === undefined ? send(request, readFirst) : Promise.resolve(rows.next())),
           return: async () => (await rows?.return?.()) ?? { done: true, value: undefined },
         };
       },

@@ -39,7 +39,7 @@ export interface Request {
 export interface Queryable {
   /** Sends the statement when the first row is read. */
   query(request: Request): AsyncIterable<object>;
-  /** A faster way to get all rows. Returns undefined, and sends nothing, if the client has the option `cursor`. */
+  /** A faster way to get all rows, from Prisma 8.1 on. Returns undefined, and sends nothing, if the client has the option `cursor`. */
   queryAll?(request: Request): Promise<Rows> | undefined;
   execute(request: Request): Promise<unknown>;
 }
@@ -62,8 +62,8 @@ export interface Connection extends Queryable {
 
 /** The driver's object for a transaction or savepoint. */
 export interface DriverTransaction extends Queryable {
-  /** The `pg` client of the connection. Only a client from a pool has `release`. */
-  readonly client?: object;
+  /** Resolves to the `pg` client of the connection. Only a client from a pool has `release`. */
+  acquireClient?(): Promise<object>;
   commit(): Promise<void>;
   rollback(): Promise<void>;
   savepoint(name: string): Promise<DriverTransaction>;
