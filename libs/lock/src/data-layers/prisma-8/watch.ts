@@ -38,8 +38,7 @@ import {
 export const PRISMA_8_WATCH: ClientWatch = {
   integration: 'clients',
   watch: (value) => void watchPrisma8(value),
-  isOpenTransaction: (tx) =>
-    Object.hasOwn(tx, 'toSql') && Object.hasOwn(tx, 'invalidated') && !tx['invalidated'],
+  isOpenTransaction: (tx) => Object.hasOwn(tx, 'toSql') && tx['invalidated'] === false,
 };
 
 /** What the data layer adds to a watched client. */
