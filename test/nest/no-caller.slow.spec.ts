@@ -13,7 +13,7 @@ import { eventually } from '../support/eventually';
 import { printed } from '../support/printed';
 import { freePort } from '../../demo/databases/free-port';
 
-/** What the table of docs/guides/events.md says to write. */
+/** What docs/edge-cases/events.md advises for methods that are not event handlers. */
 const ADVICE = { waitTime: '10m' } as const;
 const handled: string[] = [];
 

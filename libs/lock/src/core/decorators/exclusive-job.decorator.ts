@@ -45,9 +45,9 @@ export interface ExclusiveJobOptions extends Omit<MethodLockOptions, 'whenBusy' 
 }
 
 /**
- * Runs a scheduled method on one server and skips it on the others: {@link DistributedLock} with `whenBusy: 'skip'`.
+ * Runs a scheduled method on one server. A server that finds the lock busy skips the run.
  *
- * Under `@Cron` or `@Interval`, each tick runs once, even if it has ended before the next server's clock reaches it.
+ * Under `@Cron` or `@Interval`, it also remembers which scheduled times have run, so a server with a slow clock doesn't repeat one.
  *
  * It has no `limit`, because "exclusive" means one server. For a job that may run on two of them, use
  * {@link DistributedLock} with `{ limit: 2, whenBusy: 'skip' }`.
