@@ -172,10 +172,11 @@ export class LockBench {
     for (const dataSource of this.sources.splice(0)) if (dataSource.isInitialized) await dataSource.destroy();
   }
 
+  /** Also runs after `open` has failed for lack of a server. If it rejected then, a `Promise.all` could leave that unhandled. */
   async close(): Promise<void> {
     await this.clear();
-    await this.dataSource.destroy();
-    await this.server.stop();
+    await this.dataSource?.destroy();
+    await this.server?.stop();
   }
 }
 
