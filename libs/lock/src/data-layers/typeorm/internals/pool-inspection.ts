@@ -49,7 +49,7 @@ export function poolSizeOf(source: Source): number {
 
 /**
  * Computes the default of the option `maxConnections`, which limits how many of the pool's connections locks may use. The default is all
- * but two connections, and at least half of the pool.
+ * but two connections, and at least half of the pool, rounded down.
  *
  * If the data source's options name a larger pool size than the driver reports, the larger size is used. The application may rely on
  * holding that many locks at once.
