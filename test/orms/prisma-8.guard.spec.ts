@@ -145,6 +145,25 @@ it('rolls back to the right savepoint, after an inner one was rolled back', asyn
   expect(await idsOf('Sale')).toEqual([1]);
 });
 
+it('without a lock, stores no more of a write that is not awaited than Prisma alone', async () => {
+  const outcomeOn = async (db: Prisma8, id: number) => {
+    let late: unknown;
+    await db.transaction((tx) => Promise.resolve(void (late = caught(sell(tx, id)))));
+    return [await late, (await idsOf('Sale')).includes(id)];
+  };
+  expect(await outcomeOn((await start()).db, 1)).toEqual(await outcomeOn(connect(), 2));
+});
+
+it('lets the queries that a failed nested transaction has not awaited end, and undoes them', async () => {
+  const { db, locked } = await start();
+  const late: unknown[] = [];
+  const abandon = (tx: Queries) => (late.push(caught(count(tx))), fails());
+  await locked(() =>
+    caught(db.transaction(abandon)).then(() => db.transaction((tx) => caught(tx.transaction(abandon)))),
+  );
+  expect([await Promise.all(late), await quantityOf(bench)]).toEqual([['fine', 'fine'], 0]);
+});
+
 describe('a middleware', () => {
   /** Records how each INSERT has ended, by the id of its row. A cache stores and drops its entries by that. */
   function recorder() {
@@ -233,6 +252,18 @@ describe('with the option cursor', () => {
     expect(await bench.dataSource.query('SELECT last_value FROM rows_read')).toEqual([{ last_value: '4' }]);
   });
 
+  it.each([true, false])(
+    "a lock (transaction: %s) works in a loop over the rows of the application's transaction",
+    async (transaction) => {
+      const { db, locks } = await withRows();
+      await db.transaction(async (tx) => {
+        for await (const { id } of tx.orm.public.Stock.all())
+          await locks.run(`stock:${id}`, () => sell(db, id), { transaction });
+      });
+      expect(await idsOf('Sale')).toHaveLength(9);
+    },
+  );
+
   it('outsideLocks() reads its rows outside the transaction', async () => {
     const { db, locked } = await withRows();
     const seen = await locked(() =>
@@ -320,6 +351,50 @@ describe("the application's wrapper of db.transaction()", () => {
     expect([attempts, await idsOf('Sale')]).toEqual([3, [2]]);
   });
 
+  it.each(['with', 'without'])(
+    'retries a transaction that has a lock inside, %s the data layer',
+    async (layer) => {
+      const retrying = wrapped(connect(), (begin) => begin().catch(() => begin()));
+      const { db, shop, isHeld } = await start(retrying, layer === 'with' ? {} : { transactions: undefined });
+      const receipts: number[] = [];
+      let attempts = 0;
+      const isKept = await db.transaction(async (tx) => {
+        const id = ++attempts;
+        await shop.sell(() => sell(tx, id).then(() => afterCommit(() => receipts.push(id))));
+        return id === 1 ? fails() : isHeld('stock');
+      });
+      await eventually('the receipt', () => receipts.length > 0);
+      expect([isKept, isHeld('stock'), receipts, await idsOf('Sale')]).toEqual([true, false, [2], [2]]);
+    },
+  );
+
+  it('does not turn a failed COMMIT of a locked call into a success by a retry', async () => {
+    await bench.dataSource.query('CREATE TABLE late_check (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)');
+    const { db, locked } = await start(wrapped(connect(), (begin) => begin().catch(() => begin())));
+    expect(await caught(locked(() => rawOnPrisma8(db, 'INSERT INTO late_check VALUES (1), (1)')))).toBe(
+      '23505',
+    );
+  });
+
+  it('sends nothing on a connection that a lost lock has given back', async () => {
+    let late: unknown;
+    const logging: Wrap = (begin, work) =>
+      begin((tx) => work(tx).finally(async () => (late = await caught(sell(tx, 2)))));
+    const { db, shop, lose } = await start(wrapped(connect(), logging));
+    const work = (tx: Queries) => shop.sell(() => sell(tx, 1).then(() => lose('stock')));
+    expect([await caught(db.transaction(work)), late, await idsOf('Sale')]).toEqual([
+      'LOCK_LOST',
+      'LOCK_LOST',
+      [],
+    ]);
+  });
+
+  it('is named if it begins no transaction for a locked call', async () => {
+    const { db, locked } = await start(wrapped(connect(), (_begin, work) => work({} as never)));
+    await expect(db.transaction(() => Promise.resolve(1))).resolves.toBe(1);
+    await expect(locked(() => sell(db, 1))).rejects.toThrow("the client's method transaction was replaced");
+  });
+
   it("can't commit a failed call by swallowing its error", async () => {
     const { db, locked } = await start(
       wrapped(connect(), (begin, work) => begin((tx) => work(tx).catch(() => undefined))),
@@ -363,6 +438,14 @@ describe('the setup', () => {
     await db.connect({ url: bench.server.url });
     await expect(locked(() => count(db).then(fails))).rejects.toThrow('declined');
     expect(await quantityOf(bench)).toBe(0);
+  });
+
+  it('leaves the application free to connect the client to another address, without the data layer', async () => {
+    const { db, shop, lose } = await start(connect({ url: `${bench.server.url}_missing` }), {
+      transactions: undefined,
+    });
+    await db.connect({ url: bench.server.url });
+    expect(await caught(shop.sell(() => lose('stock').then(() => count(db))))).toBe('LOCK_LOST');
   });
 
   it('does not start beside a second client, whose writes a rollback would miss', async () => {

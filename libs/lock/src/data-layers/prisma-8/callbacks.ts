@@ -34,15 +34,3 @@ export async function failLate<T>(savepoint: Handle, callback: () => PromiseLike
     throw error;
   }
 }
-
-/**
- * Returns a callback that runs `first` once, and `later` from then on. The application may have replaced `db.transaction()` by a wrapper
- * that retries, and only its first attempt has the connection of the data layer.
- */
-export function onlyOnce<T>(
-  first: (tx: Tx) => PromiseLike<T>,
-  later: (tx: Tx) => PromiseLike<T>,
-): (tx: Tx) => PromiseLike<T> {
-  let attempts = 0;
-  return (tx) => (attempts++ === 0 ? first(tx) : later(tx));
-}

@@ -1,17 +1,25 @@
 /** The two kinds of connection that the data layer gives Prisma for a transaction: one from the pool, and a stand-in for a savepoint. */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { handleRegistry } from '../../transactions/handle-registry.js';
+import type { Transaction } from '../../transactions/state/transaction.js';
+import type { Cursor } from './cursor.js';
 import { queryableOf, type Pool } from './driver-statements.js';
 import { Handle } from './handle.js';
 import type { Connection, DriverTransaction, Options } from './private-members.js';
 
 /** One transaction on a connection from the pool. */
 export class PooledTransaction {
-  /** Undefined until the BEGIN has succeeded. */
-  handle: Handle | undefined;
+  /** Set once the BEGIN has succeeded. */
+  handle!: Handle;
   isCommitted = false;
+  /** The library's work in the transaction. Prisma's COMMIT or ROLLBACK waits for it. */
+  work: Promise<unknown> | undefined;
+  private readonly outcome = Promise.withResolvers<void>();
+  /** Settles when Prisma is done with the connection. Rejects unless the transaction was committed. */
+  readonly ended = this.outcome.promise;
   private connection!: Connection;
   private native!: DriverTransaction;
+  private failure: unknown;
   /** Set once the connection goes back to the pool, or is closed. */
   private givingBack: Promise<void> | undefined;
 
@@ -19,23 +27,50 @@ export class PooledTransaction {
   constructor(
     private readonly pool: Pool,
     private readonly isOfLock: boolean,
-  ) {}
+  ) {
+    this.ended.catch(() => undefined);
+  }
+
+  get transaction(): Transaction | undefined {
+    return this.handle && handleRegistry.get(this.handle)?.transaction;
+  }
+
+  /** Whether the library decides how the transaction ends. If not, it ends as it would without the library. */
+  get hasRules(): boolean {
+    const { transaction } = this;
+    return transaction !== undefined && (transaction.isUnderLock || transaction.failure !== undefined);
+  }
 
   async connect(): Promise<Connection> {
     const connection = (this.connection = await this.pool.acquireConnection());
     return {
       ...connection,
       beginTransaction: (options) => this.begin(options),
-      release: () => (this.givingBack ??= connection.release()),
-      destroy: (reason) => (this.givingBack ??= connection.destroy(reason)),
+      release: () => this.giveBack(() => connection.release()),
+      destroy: (reason) => {
+        // At its `timeout`, Prisma closes the connection while the callback still runs. A lock must be kept until that has ended.
+        if (this.transaction?.hasLocks) this.transaction.fail(reason as Error);
+        this.failure ??= reason;
+        return this.giveBack(() => connection.destroy(reason));
+      },
     };
   }
 
   /** Rolls back, and gives the connection back, before Prisma asks for that. */
   abort(): Promise<void> {
-    return (this.givingBack ??= this.end(false).then(
-      () => this.connection.release(),
-      (error: unknown) => this.connection.destroy(error),
+    const { connection } = this;
+    return this.giveBack(() =>
+      this.end(false).then(
+        () => connection.release(),
+        (error: unknown) => connection.destroy(error),
+      ),
+    );
+  }
+
+  private giveBack(send: () => Promise<void>): Promise<void> {
+    const { resolve, reject } = this.outcome;
+    return (this.givingBack ??= send().finally(() =>
+      this.isCommitted ? resolve() : reject(this.failure ?? new Error('The transaction was rolled back.')),
     ));
   }
 
@@ -43,35 +78,47 @@ export class PooledTransaction {
     const native = (this.native = await this.connection.beginTransaction(options));
     const client = this.isOfLock ? await native.acquireClient?.() : undefined;
     if (client !== undefined && !('release' in client)) await native.rollback().then(refuseSingleClient);
-    const session = { pool: this.pool, isolation: options?.isolationLevel, savepoints: 0, isOpen: true };
+    const session = {
+      pool: this.pool,
+      isolation: options?.isolationLevel,
+      savepoints: 0,
+      isOpen: true,
+      cursors: new Set<Cursor>(),
+    };
     this.handle = Object.assign(new Handle(native, session), { isGated: false });
     return this.handle.asDriverTransaction({
-      commit: () => this.end(true),
-      rollback: () => this.givingBack ?? this.end(false),
+      commit: async () => {
+        // The application's wrapper of `db.transaction()` may have swallowed an error of the work, such as that of a lost lock.
+        await this.work?.catch((error: unknown) => (this.hasRules ? Promise.reject(error) : undefined));
+        await this.end(true);
+      },
+      rollback: () => Promise.allSettled([this.work]).then(() => this.givingBack ?? this.end(false)),
     });
   }
 
   private async end(isCommit: boolean): Promise<void> {
-    const handle = this.handle as Handle;
-    const transaction = handleRegistry.get(handle)?.transaction;
-    // The application's wrapper of `db.transaction()` may have swallowed the error of the callback, such as that of a lost lock.
-    if (isCommit && transaction?.refusesWrites()) throw transaction.refusal();
-    handle.session.isOpen = false;
-    await (isCommit ? this.native.commit() : this.native.rollback());
-    this.isCommitted = isCommit;
+    if (isCommit && this.givingBack !== undefined) await this.ended;
+    this.handle.session.isOpen = false;
+    try {
+      await (isCommit ? this.native.commit() : this.native.rollback());
+      this.isCommitted = isCommit;
+    } catch (error) {
+      this.failure ??= error;
+      throw error;
+    }
   }
 }
 
 /**
  * Returns a connection on which Prisma's transaction is the given savepoint. The library begins and ends that savepoint, so the BEGIN,
- * COMMIT and ROLLBACK of this connection do nothing.
+ * COMMIT and ROLLBACK of this connection send nothing.
  */
-export function connectionOfSavepoint(savepoint: Handle): Connection {
+export function connectionOfSavepoint(savepoint: Handle, onRollback: () => void): Connection {
   const nothing = (): Promise<void> => Promise.resolve();
+  const rollback = (): Promise<void> => Promise.try(onRollback);
   return {
     ...queryableOf(savepoint.sendThrough(savepoint.gate), () => true),
-    beginTransaction: () =>
-      Promise.resolve(savepoint.asDriverTransaction({ commit: nothing, rollback: nothing })),
+    beginTransaction: () => Promise.resolve(savepoint.asDriverTransaction({ commit: nothing, rollback })),
     release: nothing,
     destroy: nothing,
   };

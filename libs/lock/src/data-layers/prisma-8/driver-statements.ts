@@ -1,4 +1,5 @@
 /** Prisma's driver has three methods that send a statement. This file passes all three through one function of the library. */
+import { Cursor } from './cursor.js';
 import type { Connection, Driver, Queryable, Request, Rows } from './private-members.js';
 
 /** Decides whether, when and where a statement runs, and calls `run` to send it. */
@@ -32,8 +33,13 @@ export class Pool implements Driver {
  *
  * @param readsAtOnce - whether a read fetches all its rows inside `send`, which is faster. If not, only its first rows are fetched there,
  *   so that a client with the option `cursor` can stream the others.
+ * @param cursors - gets the reads that are streaming
  */
-export function queryableOf(send: Send, readsAtOnce: () => boolean): Required<Queryable> {
+export function queryableOf(
+  send: Send,
+  readsAtOnce: () => boolean,
+  cursors?: Set<Cursor>,
+): Required<Queryable> {
   return {
     execute: (request) => send(request, (on, given) => on.execute(given)),
     queryAll: (request) => (readsAtOnce() ? send(request, readAll) : undefined),
@@ -43,7 +49,8 @@ export function queryableOf(send: Send, readsAtOnce: () => boolean): Required<Qu
         let rows: AsyncIterator<object> | Iterator<object> | undefined;
         const readFirst = async (on: Queryable, given: Request): Promise<IteratorResult<object>> => {
           const source = on.query(given);
-          rows = isAtOnce ? (await Array.fromAsync(source)).values() : source[Symbol.asyncIterator]();
+          if (isAtOnce) rows = (await Array.fromAsync(source)).values();
+          else rows = cursors === undefined ? source[Symbol.asyncIterator]() : new Cursor(source, cursors);
           return rows.next();
         };
         return {

@@ -1,6 +1,7 @@
 import type { ParameterGate } from '../../contracts/internal/database-client.js';
 import { linkOf } from '../shared/injected-client-layer.js';
 import { openSavepoint } from '../shared/savepoint-callback-adapter.js';
+import type { Cursor } from './cursor.js';
 import { queryableOf, queryOn, type Pool, type Send } from './driver-statements.js';
 import type { Activity, DriverTransaction, RuntimeTransaction, Tx } from './private-members.js';
 
@@ -12,6 +13,7 @@ interface Session {
   savepoints: number;
   /** False once the COMMIT or ROLLBACK is on its way. */
   isOpen: boolean;
+  readonly cursors: Set<Cursor>;
 }
 
 /**
@@ -48,10 +50,7 @@ export class Handle {
     return (request, run) =>
       gate.query(
         request.sql,
-        (sql) =>
-          this.whileOpen(() =>
-            run(this.native, sql === request.sql ? request : { sql, params: request.params }),
-          ),
+        () => this.whileOpen(() => run(this.native, request)),
         (readOnly) => run(readOnly?.native ?? this.session.pool, request),
         () => request.params,
       );
@@ -66,9 +65,10 @@ export class Handle {
     const readsAtOnce = (): boolean =>
       this.session.pool.hasNoCursor || (this.isGated && linkOf(this).transaction.hasLateWorkRules());
     return {
-      ...queryableOf(send, readsAtOnce),
+      ...queryableOf(send, readsAtOnce, this.session.cursors),
       ...end,
-      savepoint: (name) => (this.isGated ? this.openForRuntime() : native.savepoint(name)),
+      savepoint: (name) =>
+        this.isGated ? this.openForRuntime() : this.whileOpen(() => native.savepoint(name)),
     };
   }
 
@@ -109,6 +109,9 @@ export class Handle {
 
   /** The driver would send a statement even after the COMMIT or ROLLBACK, when another request may have the connection. */
   private whileOpen<T>(send: () => Promise<T>): Promise<T> {
-    return this.session.isOpen ? send() : Promise.reject(linkOf(this).transaction.refusal());
+    const { isOpen, cursors } = this.session;
+    if (!isOpen) return Promise.reject(linkOf(this).transaction.refusal());
+    if (cursors.size === 0 || !this.isGated || !linkOf(this).transaction.hasLocks) return send();
+    return Promise.all([...cursors].map((cursor) => cursor.readRest())).then(() => this.whileOpen(send));
   }
 }

@@ -52,7 +52,7 @@ export function patchActivities(client: WatchedClient, source: MiddlewareSource)
     },
   );
   wrapMethod(runtime, 'connection', async (connect, [options]: [object?]) => {
-    const { opening } = client;
+    const opening = client.openings.current;
     if (opening === undefined) return connect(options);
     const connection = (await connect({ activityParent: opening.parent, ...options })) as object;
     wrapMethod(

@@ -8,15 +8,15 @@
  */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { hasCode } from '../../sql/database-errors.js';
-import { handleRegistry } from '../../transactions/handle-registry.js';
+import { PLAIN_WORDING } from '../../transactions/state/transaction-source.js';
 import { missingMembersText } from '../../utils/private-members.js';
 import { InjectedLayer, linkOf } from '../shared/injected-client-layer.js';
-import { adopt, failLate, onlyOnce } from './callbacks.js';
+import { adopt, failLate } from './callbacks.js';
 import { connectionOfSavepoint, PooledTransaction } from './connections.js';
 import { queryOn } from './driver-statements.js';
 import type { Handle } from './handle.js';
 import { activityAround, inActivity, patchActivities } from './middleware.js';
+import type { Begin, Opening } from './opening.js';
 import {
   missingTransactionMembers,
   type Client,
@@ -24,16 +24,20 @@ import {
   type RuntimeTransaction,
   type Tx,
 } from './private-members.js';
-import type { Opening, WatchedClient } from './watch.js';
+import type { WatchedClient } from './watch.js';
+
+type Callback = (tx: Tx) => PromiseLike<unknown>;
 
 type Work<T = unknown> = (handle: Handle) => Promise<T>;
 
-/** Begins a transaction of Prisma around a callback. */
-type Begin = <T>(callback: (tx: Tx) => PromiseLike<T>) => Promise<T>;
+const JOINING =
+  'the client that you have provided to Nest: not through a connection of db.runtime(), or a copy of the client or of its method transaction';
 
 export class Prisma8Layer extends InjectedLayer<Handle> {
   constructor(private readonly client: WatchedClient) {
-    super({ isMysql: false, refusesAfterEnd: true });
+    super({ isMysql: false, refusesAfterEnd: true, ignoresGivenText: true });
+    client.watchRuntime();
+    this.source.wording = { ...PLAIN_WORDING, joining: JOINING };
     this.source.client = client.root;
     client.joining = {
       joinedSend: () => {
@@ -53,12 +57,28 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
   }
 
   /** Begins the transaction of a locked call, with the isolation level and the `timeout` of the client's `transactionOptions`. */
-  transaction<T>(work: Work<T>): Promise<T> {
-    return this.begin(
-      new PooledTransaction(this.client.pool, true),
-      (callback) => this.client.root.transaction(callback),
-      work,
-    );
+  async transaction<T>(work: Work<T>): Promise<T> {
+    let pooled: PooledTransaction | undefined;
+    let first: PooledTransaction | undefined;
+    const opening = { connect: () => (pooled = new PooledTransaction(this.client.pool, true)).connect() };
+    // The application's wrapper of `db.transaction()` may retry, or swallow an error. The method runs only once, and its error stands.
+    const confirm = async (): Promise<T> => {
+      const result = (await first?.work) as T;
+      await (first?.ended ?? refuseReplacedMethod());
+      return result;
+    };
+    const start = (tx: Tx): Promise<T> =>
+      first === undefined
+        ? this.runIn((first = pooled ?? refuseReplacedMethod()), opening, tx, work)
+        : confirm();
+    try {
+      await this.client.openings.run(opening, (callback) => this.client.root.transaction(callback), start);
+      return await confirm();
+    } catch (error) {
+      // A middleware's `activityEnded` can throw after the COMMIT.
+      if (first?.isCommitted) await first.transaction?.end(true);
+      throw error;
+    }
   }
 
   query(sql: string, handle?: Handle): Promise<unknown> {
@@ -87,80 +107,98 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
   /** Runs the application's `db.transaction()`: as a savepoint if it joins a transaction, and otherwise as a transaction of its own. */
   private async runTransaction(
     native: Client['transaction'],
-    callback: (tx: Tx) => PromiseLike<unknown>,
+    callback: Callback,
     options?: Options,
   ): Promise<unknown> {
-    let running: Promise<unknown> | undefined;
-    const work: Work = (handle) => (running = Promise.try(callback, this.txOf(handle)));
-    // A retry runs as it does without the library. If it takes a lock, the guards reject the writes of that lock.
-    const beginOwn: Begin = (given) => native(onlyOnce(given, callback as typeof given), options);
-    const own = (): Promise<unknown> =>
-      this.runOwn(
-        (inside) =>
-          this.begin(new PooledTransaction(this.client.pool, false), beginOwn, inside, () => running),
-        (handle) => ((linkOf(handle).isolation = handle.session.isolation), work(handle)),
-      );
+    const own = (): Promise<unknown> => this.runOwnTransaction((given) => native(given, options), callback);
     const outer = this.joined();
     if (outer === undefined) return own();
     linkOf(outer).isolation = outer.session.isolation;
+    const work: Work = (handle) => Promise.try(callback, this.txOf(handle));
     // A savepoint can't have a `timeout`, because Prisma enforces one by closing the connection.
-    const beginNested: Begin = (given) => native(given, { ...options, timeout: null });
-    return this.nest(outer, beginNested, this.asSavepoint(outer, work, options?.isolationLevel), own);
+    const begin: Begin = (given) => native(given, { ...options, timeout: null });
+    return this.nest(outer, begin, this.asSavepoint(outer, work, options?.isolationLevel), own);
+  }
+
+  /** If the application's wrapper of `db.transaction()` retries, each attempt is a transaction of its own, with its own locks. */
+  private async runOwnTransaction(begin: Begin, callback: Callback): Promise<unknown> {
+    let pooled: PooledTransaction | undefined;
+    let ending: Promise<unknown> | undefined;
+    const opening = { connect: () => (pooled = new PooledTransaction(this.client.pool, false)).connect() };
+    // Without a connection, `db.transaction()` is a test's stub.
+    const attempt = (tx: Tx): PromiseLike<unknown> =>
+      pooled === undefined
+        ? callback(tx)
+        : new Promise((resolve, reject) => {
+            ending = this.runAttempt(pooled as PooledTransaction, opening, tx, callback, {
+              resolve,
+              reject,
+            }).catch(reject);
+          });
+    // The caller must find the locks of the transaction free.
+    return this.client.openings.run(opening, begin, attempt).finally(() => ending);
   }
 
   /**
-   * Runs work in a new transaction, on a connection from the pool.
+   * Runs the application's callback in its transaction, and settles when that has ended and its locks are released.
    *
-   * @param callback - gives the application's callback, if that has the `tx`. If a lock is lost, `work` rejects at once, while the callback
-   *   still runs. The transaction is then rolled back, but Prisma learns of that only after the callback. Otherwise Prisma would reject the
-   *   callback's next query with an error that doesn't name the lock.
+   * @param prisma - tells Prisma to commit or to roll back
    */
-  private async begin<T>(
+  private runAttempt(
     pooled: PooledTransaction,
-    begin: Begin,
-    work: Work<T>,
-    callback?: () => Promise<unknown> | undefined,
-  ): Promise<T> {
-    const aborted = Promise.withResolvers<never>();
-    const gated: Work<T> = async (handle) => {
-      handle.isGated = true;
-      try {
-        return await work(handle);
-      } catch (error) {
-        if (callback !== undefined && linkOf(handle).transaction.failure !== undefined)
-          await pooled.abort().then(() => (aborted.reject(error), Promise.allSettled([callback()])));
-        throw error;
-      } finally {
-        handle.isGated = false;
-      }
+    opening: Opening,
+    tx: Tx,
+    callback: Callback,
+    prisma: Omit<PromiseWithResolvers<unknown>, 'promise'>,
+  ): Promise<unknown> {
+    const work: Work = (handle) => {
+      linkOf(handle).isolation = handle.session.isolation;
+      const running = Promise.try(callback, this.txOf(handle));
+      // Without a lock, Prisma closes the `tx` as soon as the callback ends, as it does without the library.
+      const tell =
+        (settle: (value: unknown) => void) =>
+        (value: unknown): void => {
+          if (pooled.hasRules) return;
+          handle.isGated = false;
+          settle(value);
+        };
+      void running.then(tell(prisma.resolve), tell(prisma.reject));
+      return running;
     };
-    try {
-      return await Promise.race([
-        this.open({ connect: () => pooled.connect() }, begin, () => pooled.handle as Handle, gated),
-        aborted.promise,
-      ]);
-    } catch (error) {
-      const transaction = pooled.handle && handleRegistry.get(pooled.handle)?.transaction;
-      // A middleware's `activityEnded` can throw after the COMMIT.
-      if (pooled.isCommitted) await transaction?.end(true);
-      // At its `timeout`, Prisma closes the connection, and rejects while the callback still runs. The lock must be kept until that ends.
-      else if (transaction?.hasLocks && hasCode(error, 'RUNTIME.TRANSACTION_TIMEOUT'))
-        transaction.fail(error as Error);
-      throw error;
-    }
+    return this.runOwn(async (inside) => {
+      try {
+        prisma.resolve(await Promise.race([this.runIn(pooled, opening, tx, inside), pooled.ended]));
+      } catch (error) {
+        // If a lock is lost, the callback may still run. Prisma learns of the error only after the callback, or it would reject the
+        // callback's next query with an error that doesn't name the lock. The ROLLBACK can't wait that long.
+        if (pooled.transaction?.hasLocks || pooled.transaction?.failure) await pooled.abort();
+        else await Promise.allSettled([(prisma.reject(error), pooled.ended)]);
+        throw error;
+      }
+      return pooled.ended;
+    }, work);
+  }
+
+  /** Runs work in a transaction that Prisma has begun on a connection from the pool. */
+  private runIn<T>(pooled: PooledTransaction, opening: Opening, tx: Tx, work: Work<T>): Promise<T> {
+    const handle = Object.assign(attach(pooled.handle, opening, tx), { isGated: true });
+    return (pooled.work = work(handle).finally(() => (handle.isGated = false)));
   }
 
   /** Runs a transaction of Prisma as a savepoint in `outer`. */
   private nest(outer: Handle, begin: Begin, work: Work, outside: () => Promise<unknown>): Promise<unknown> {
     const parent = activityAround(outer);
-    const inside = (inner: Handle, gate: QueryGate<Handle>): Promise<unknown> => {
-      const connection = connectionOfSavepoint(this.route(inner, gate));
-      return this.open(
-        { connect: () => Promise.resolve(connection), parent },
-        begin,
-        () => inner,
-        () => failLate(inner, () => work(inner)),
-      );
+    const inside = async (inner: Handle, gate: QueryGate<Handle>): Promise<unknown> => {
+      let running: Promise<unknown> | undefined;
+      let isRolledBack = false as boolean;
+      const connection = connectionOfSavepoint(this.route(inner, gate), () => (isRolledBack = true));
+      const opening = { connect: () => Promise.resolve(connection), parent };
+      const start = (tx: Tx): Promise<unknown> =>
+        (running ??= failLate(inner, () => work(attach(inner, opening, tx))));
+      const result = await this.client.openings.run(opening, begin, start);
+      // The application's wrapper of `db.transaction()` has gone on after a rollback. Only an error makes the library send that rollback.
+      if (isRolledBack) await running?.then(refuseReplacedMethod);
+      return result;
     };
     return outer.gate.nested({
       tx: outer,
@@ -169,24 +207,26 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
       outside,
     });
   }
+}
 
-  /** Lets Prisma begin a transaction on the connection of `opening`, and runs the work in it. */
-  private open<T>(opening: Opening, begin: Begin, handleOf: () => Handle, work: Work<T>): Promise<T> {
-    const start = async (tx: Tx): Promise<T> => {
-      const missing = missingTransactionMembers(opening.transaction);
-      if (missing.length > 0)
-        throw new LockConfigurationError(
-          missingMembersText(
-            'Prisma',
-            missing,
-            "So prismaTransactions() can't make its queries join a transaction.",
-          ),
-        );
-      const ofRuntime = opening.transaction as RuntimeTransaction;
-      return work(Object.assign(handleOf(), { tx, ofRuntime, activity: ofRuntime.stack.top.activity }));
-    };
-    // If the application's wrapper of `db.transaction()` retries, the later attempts get the first error again: see `onlyOnce`.
-    let running: Promise<T> | undefined;
-    return this.client.open(opening, () => begin((tx) => (running ??= start(tx))));
-  }
+/** Gives a handle what Prisma's runtime has made for its transaction. */
+function attach(handle: Handle, { transaction }: Opening, tx: Tx): Handle {
+  const missing = missingTransactionMembers(transaction ?? refuseReplacedMethod());
+  if (missing.length > 0)
+    throw new LockConfigurationError(
+      missingMembersText(
+        'Prisma',
+        missing,
+        "So prismaTransactions() can't make its queries join a transaction.",
+      ),
+    );
+  const ofRuntime = transaction as RuntimeTransaction;
+  return Object.assign(handle, { tx, ofRuntime, activity: ofRuntime.stack.top.activity });
+}
+
+function refuseReplacedMethod(): never {
+  throw new LockConfigurationError(
+    "prismaTransactions() can't run a locked method, because the client's method transaction was replaced. The replacement must pass " +
+      'its callback on to one transaction of Prisma. In a test, replace the whole client by a mock, and use replaceLocks().',
+  );
 }

@@ -7,31 +7,30 @@
  * | the client's driver | `query`, `queryAll`, `execute` | to reject unsafe statements, such as a write after a lost lock |
  * | the client's driver | `acquireConnection`            | the same for the statements of a connection or transaction     |
  * | the client          | `transaction`                  | to keep a lock that is taken inside until the commit           |
+ * | the client          | `runtime`                      | to patch the driver before the application takes a connection  |
  *
  * Prisma's public hooks don't suffice. Middleware can't move a statement into a transaction. A stand-in for the pool could, but Prisma
  * wouldn't know of that transaction, so its cache would serve old rows to a locked method.
  */
-import { AsyncLocalStorage } from 'node:async_hooks';
 import type { ClientWatch } from '../../contracts/internal/database-client.js';
 import { currentFrame } from '../../core/call-tree/frames.js';
 import { ObservedTransaction } from '../../transactions/layers/observed-transaction.js';
-import { missingMembers } from '../../utils/private-members.js';
+import { attempt } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { isFirstPatch, wrapMethod, type Method } from '../../utils/wrap-method.js';
 import { ClientTransactions } from '../shared/client-transaction-tracker.js';
 import { Pool, queryableOf, type Send } from './driver-statements.js';
 import { readLazyResultsOutside } from './lazy-results.js';
 import { observe, observedConnection } from './observed-driver.js';
+import { Openings, type Begin } from './opening.js';
 import {
   familyOf,
   rootOf,
-  type Activity,
   type Client,
-  type Connection,
   type Driver,
   type Options,
   type Queryable,
-  type RuntimeTransaction,
+  type Runtime,
   type Tx,
 } from './private-members.js';
 
@@ -53,19 +52,6 @@ export interface Joining {
   ): unknown;
 }
 
-/**
- * A call of `db.transaction()` that has no connection yet. Prisma doesn't tell its driver who needs a connection, so the async context
- * carries this object there.
- */
-export interface Opening {
-  /** Provides the connection. It is removed at its first use, because the transaction's callback has the same async context. */
-  connect: (() => Promise<Connection>) | undefined;
-  /** The activity around the transaction, if that is a savepoint: see `middleware.ts`. */
-  readonly parent?: Activity | undefined;
-  /** Set once the transaction has begun, if the client has a data layer. */
-  transaction?: RuntimeTransaction;
-}
-
 const watched = processGlobal('prisma-8', () => new WeakMap<Client, WatchedClient>());
 
 /** Patches a client of Prisma 8, or a copy of one. Returns undefined for any other value. */
@@ -73,57 +59,70 @@ export function watchPrisma8(value: unknown): WatchedClient | undefined {
   const root = rootOf(value);
   if (root === undefined) return undefined;
   const client = watched.getOrInsertComputed(root, () => new WatchedClient(root));
-  if (isFirstPatch(value as object, 'transactions of Prisma 8'))
-    wrapMethod(value as object, 'transaction', (begin, args) => client.runTransaction(begin, args));
+  if (!isFirstPatch(value as object, 'transactions of Prisma 8')) return client;
+  wrapMethod(value as object, 'transaction', (begin, args) => client.runTransaction(begin, args));
+  wrapMethod(value as object, 'runtime', (runtime) => client.watchDriver(runtime() as Runtime));
   return client;
 }
 
 export class WatchedClient {
-  pool!: Pool;
+  readonly openings = new Openings();
   /** Set by the data layer of `prismaTransactions()`. */
   joining: Joining | undefined;
+  private nativePool: Pool | undefined;
   private transactions: ClientTransactions | undefined;
-  private readonly openings = new AsyncLocalStorage<Opening>();
 
   constructor(readonly root: Client) {
-    ClientTransactions.watch(root, (transactions) => void (this.transactions = transactions));
     readLazyResultsOutside();
-    // If a new version of Prisma hides its driver, locks still last until the commit. Only the checks of statements are lost.
-    if (missingMembers(root, ['runtime().driver']).length === 0) this.patchDriver(root.runtime().driver);
+    ClientTransactions.watch(root, (transactions) => {
+      this.transactions = transactions;
+      // `current` runs at the start of each locked call.
+      return { current: (args) => (this.watchRuntime(), transactions.current(args)) };
+    });
   }
 
-  get opening(): Opening | undefined {
-    const opening = this.openings.getStore();
-    return opening?.connect && opening;
+  /** The driver's original methods. Read this only once the driver is patched. */
+  get pool(): Pool {
+    return this.nativePool as Pool;
   }
 
-  /** Runs `begin`, which begins a transaction of Prisma, with the connection that `opening` provides. */
-  open<T>(opening: Opening, begin: () => T): T {
-    return this.openings.run(opening, begin);
+  /**
+   * Patches the driver at the first lock or transaction. That must wait, because `db.runtime()` binds the client to its database, and the
+   * application may still call `db.connect({ url })` during its startup. A closed client throws here, and again when it is used.
+   */
+  watchRuntime(): void {
+    if (this.nativePool === undefined) attempt(() => this.watchDriver(this.root.runtime()));
   }
 
-  runTransaction(begin: Method, args: unknown[]): unknown {
-    const { joining, transactions, root, pool } = this;
+  /** If a new version of Prisma hides its driver, locks still last until the commit. Only the checks of statements are lost. */
+  watchDriver(runtime: Runtime): Runtime {
+    if (this.nativePool === undefined && 'driver' in runtime) this.patchDriver(runtime.driver);
+    return runtime;
+  }
+
+  runTransaction(native: Method, args: unknown[]): unknown {
+    const { joining, transactions, root, openings } = this;
     const [work, options] = args as Parameters<Client['transaction']>;
     // If a transaction is opening, this call comes from the data layer, or from the `transaction` of a patched copy of the client.
-    if (typeof work !== 'function' || this.opening !== undefined) return begin(...args);
-    if (joining !== undefined) return joining.runTransaction(begin as Client['transaction'], work, options);
+    if (typeof work !== 'function' || openings.current !== undefined) return native(...args);
+    if (joining !== undefined) return joining.runTransaction(native as Client['transaction'], work, options);
+    this.watchRuntime();
     let own: ObservedTransaction | undefined;
+    const opening = { connect: () => observedConnection(root, this.pool, (begun) => (own = begun)) };
+    const begin: Begin = (callback) => native(...args.with(0, callback)) as Promise<never>;
     const ofNoDriver = (): ObservedTransaction =>
       new ObservedTransaction({
         family: familyOf(root),
         isolation: options?.isolationLevel,
         ask: () => Promise.resolve([]),
       });
-    return this.open(
-      { connect: () => observedConnection(root, pool, (begun) => (own = begun)) },
-      () => transactions?.run(begin, args, () => own ?? ofNoDriver()) ?? begin(...args),
-    );
+    const open: Method = (callback) => openings.run(opening, begin, callback as typeof work);
+    return transactions?.run(open, args, () => own ?? ofNoDriver()) ?? native(...args);
   }
 
   /** The driver is changed in place, because the runtime may have passed it on already. */
   private patchDriver(driver: Driver): void {
-    const pool = (this.pool = new Pool(driver));
+    const pool = (this.nativePool = new Pool(driver));
     const observed = observe(this.root, pool, () => undefined);
     const inLock = queryableOf(
       (request, run) => (this.joining?.joinedSend() ?? observed)(request, run),
@@ -133,11 +132,6 @@ export class WatchedClient {
     driver.query = (request) => current().query(request);
     driver.queryAll = (request) => current().queryAll?.(request);
     driver.execute = (request) => current().execute(request);
-    driver.acquireConnection = () => {
-      const { opening } = this;
-      const connect = opening?.connect;
-      if (opening !== undefined) opening.connect = undefined;
-      return connect?.() ?? observedConnection(this.root, pool);
-    };
+    driver.acquireConnection = () => this.openings.connect() ?? observedConnection(this.root, pool);
   }
 }

@@ -1,0 +1,59 @@
+/**
+ * Lets the library choose the connection of a `db.transaction()`. Prisma doesn't tell its driver who needs a connection, so the async
+ * context carries the choice there.
+ *
+ * The application may have replaced `db.transaction()` by a wrapper that begins several transactions, as a retry does. Each of those gets
+ * its connection in the same way, one after another.
+ */
+import { AsyncLocalStorage } from 'node:async_hooks';
+import type { Activity, Connection, RuntimeTransaction, Tx } from './private-members.js';
+
+/** Begins a transaction of Prisma around a callback. */
+export type Begin = <T>(callback: (tx: Tx) => PromiseLike<T>) => Promise<T>;
+
+/** One call of `db.transaction()`. */
+export interface Opening {
+  connect(): Promise<Connection>;
+  /** The activity around the transaction, if that is a savepoint: see `middleware.ts`. */
+  readonly parent?: Activity | undefined;
+  /** The latest transaction that the call has begun, if the client has a data layer. */
+  transaction?: RuntimeTransaction;
+  /** While the call has a connection, a request for another comes from a middleware, and has nothing to do with this call. */
+  hasConnection?: boolean;
+  isOver?: boolean;
+}
+
+/** The calls of `db.transaction()` on one client. */
+export class Openings {
+  private readonly context = new AsyncLocalStorage<Opening | undefined>();
+
+  /** The call around the running code, if it is about to request a connection. */
+  get current(): Opening | undefined {
+    const opening = this.context.getStore();
+    return opening?.hasConnection || opening?.isOver ? undefined : opening;
+  }
+
+  async run<T>(opening: Opening, begin: Begin, callback: (tx: Tx) => PromiseLike<T>): Promise<T> {
+    try {
+      return await this.context.run(opening, () => begin((tx) => this.context.run(undefined, callback, tx)));
+    } finally {
+      opening.isOver = true;
+    }
+  }
+
+  /** Resolves to the connection for the {@link current} call. Returns undefined if there is no such call. */
+  connect(): Promise<Connection> | undefined {
+    const opening = this.current;
+    if (opening === undefined) return undefined;
+    const free = (): void => void (opening.hasConnection = false);
+    opening.hasConnection = true;
+    return opening.connect().then(
+      (connection) => ({
+        ...connection,
+        release: () => connection.release().finally(free),
+        destroy: (reason) => connection.destroy(reason).finally(free),
+      }),
+      (error: unknown) => (free(), Promise.reject(error)),
+    );
+  }
+}
