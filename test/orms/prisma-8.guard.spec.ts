@@ -319,6 +319,7 @@ describe("a lock that is lost in the application's transaction", () => {
 
 describe("the application's wrapper of db.transaction()", () => {
   type Work = (tx: Queries) => Promise<unknown>;
+  type Nesting = Queries & { transaction(work: Work): Promise<unknown> };
   type Wrap = (begin: (around?: Work) => Promise<unknown>, work: Work) => Promise<unknown>;
   const wrapped = (db: Prisma8, wrap: Wrap) =>
     ({
@@ -340,6 +341,72 @@ describe("the application's wrapper of db.transaction()", () => {
     await locked(() => db.transaction((tx) => sell(tx, 1)));
     const isKept = await db.transaction((tx) => shop.sell(() => sell(tx, 2)).then(() => isHeld('stock')));
     expect([isKept, await idsOf('Sale')]).toEqual([true, [1, 2, 101, 102, 103, 104, 105, 106]]);
+  });
+
+  it('can begin a savepoint after the callback', async () => {
+    const audit: Wrap = (begin, work) =>
+      begin((tx) => work(tx).then(() => (tx as Nesting).transaction((inner) => sell(inner, 2))));
+    const { db } = await start(wrapped(connect(), audit));
+    await db.transaction((tx) => sell(tx, 1));
+    expect(await idsOf('Sale')).toEqual([1, 2]);
+  });
+
+  it.each(['before', 'after'])('can have a second transaction, which ends %s the first', async (end) => {
+    let id = 100;
+    const audit: Wrap = async (begin, work) => {
+      const [hasBegun, mayEnd] = [gate(), gate()];
+      const side = begin((tx) =>
+        sell(tx, ++id)
+          .then(hasBegun.open)
+          .then(() => mayEnd.passed),
+      );
+      const own = begin(async (tx) => {
+        await (end === 'before' ? (mayEnd.open(), side) : hasBegun.passed);
+        return work(tx);
+      });
+      return own.finally(() => (mayEnd.open(), side));
+    };
+    const { db, locked, shop } = await start(wrapped(connect(), audit));
+    await db.transaction((tx) => sell(tx, 1).then(() => sell(tx, 2)));
+    await db.transaction((tx) => shop.sell(() => sell(tx, 3).then(() => sell(db, 4))));
+    await locked(() => sell(db, 5));
+    await expect(locked(() => sell(db, 6).then(fails))).rejects.toThrow('declined');
+    expect(await idsOf('Sale')).toEqual([1, 2, 3, 4, 5, 101, 102, 103, 104]);
+  });
+
+  it('can hold a connection of its own', async () => {
+    const original = connect();
+    const holding: Wrap = async (begin) => {
+      const connection = await original.runtime().connection();
+      return begin().finally(() => connection.release());
+    };
+    const { db, locked } = await start(wrapped(original, holding));
+    await db.transaction((tx) => sell(tx, 1));
+    await locked(() => sell(db, 2));
+    expect(await idsOf('Sale')).toEqual([1, 2]);
+  });
+
+  it.each(['inside', 'around'])('can have a deadline %s a transaction without a lock', async (where) => {
+    const [isLate, mayEnd] = [gate(), gate()];
+    const limited = (work: Promise<unknown>) => Promise.race([work, isLate.passed.then(fails)]);
+    const deadline: Wrap = (begin, work) =>
+      where === 'inside' ? begin((tx) => limited(work(tx))) : limited(begin());
+    const { db } = await start(wrapped(connect(), deadline));
+    const hanging = (tx: Queries) =>
+      sell(tx, 1)
+        .then(isLate.open)
+        .then(() => mayEnd.passed)
+        .then(fails);
+    await expect(db.transaction(hanging)).rejects.toThrow('declined');
+    mayEnd.open();
+    expect(await idsOf('Sale')).toEqual([]);
+  });
+
+  it('keeps its own error if it rolls a locked call back', async () => {
+    const { db, locked } = await start(
+      wrapped(connect(), (begin, work) => begin((tx) => work(tx).then(fails))),
+    );
+    expect([await caught(locked(() => sell(db, 1))), await idsOf('Sale')]).toEqual(['declined', []]);
   });
 
   it('retries a transaction without a lock, but never a locked method', async () => {

@@ -14,7 +14,8 @@ export function adopt(handle: Handle, tx: Tx): Tx {
   handleRegistry.set(tx, handleRegistry.get(handle) as HandleTarget);
   tx.transaction = (work) =>
     nest((inner) => {
-      const savepoint = handle.newest as Handle;
+      const savepoint = handle.newest;
+      if (savepoint === undefined) return work(inner);
       const target = handleRegistry.get(savepoint) as HandleTarget;
       return runInHandleTarget(target, () => failLate(savepoint, () => work(adopt(savepoint, inner))));
     });

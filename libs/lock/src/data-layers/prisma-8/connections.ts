@@ -5,10 +5,13 @@ import type { Transaction } from '../../transactions/state/transaction.js';
 import type { Cursor } from './cursor.js';
 import { queryableOf, type Pool } from './driver-statements.js';
 import { Handle } from './handle.js';
-import type { Connection, DriverTransaction, Options } from './private-members.js';
+import type { Opening } from './opening.js';
+import type { Connection, DriverTransaction, Options, RuntimeTransaction } from './private-members.js';
 
 /** One transaction on a connection from the pool. */
-export class PooledTransaction {
+export class PooledTransaction implements Opening {
+  ofRuntime?: RuntimeTransaction;
+  hasConnection = false;
   /** Set once the BEGIN has succeeded. */
   handle!: Handle;
   isCommitted = false;
@@ -92,7 +95,14 @@ export class PooledTransaction {
         await this.work?.catch((error: unknown) => (this.hasRules ? Promise.reject(error) : undefined));
         await this.end(true);
       },
-      rollback: () => Promise.allSettled([this.work]).then(() => this.givingBack ?? this.end(false)),
+      rollback: async () => {
+        // Without a lock, this ends the work at once, as a wrapper's deadline expects.
+        if (!this.hasRules) this.transaction?.abandon();
+        await Promise.allSettled([this.work]);
+        // No COMMIT was sent, so the outcome is certain. The error may be a wrapper's, which the library hasn't seen.
+        if (session.isOpen) this.transaction?.abandon();
+        await (this.givingBack ?? this.end(false));
+      },
     });
   }
 

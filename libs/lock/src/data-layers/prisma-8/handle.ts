@@ -33,7 +33,7 @@ export class Handle {
   ofRuntime!: RuntimeTransaction;
   /** How Prisma's middleware knows this transaction or savepoint: see `middleware.ts`. */
   activity: Activity | undefined;
-  /** The last savepoint that Prisma has begun on this handle. */
+  /** The last savepoint that Prisma has begun on this handle. Undefined if that didn't pass the gate. */
   newest: Handle | undefined;
 
   constructor(
@@ -67,8 +67,10 @@ export class Handle {
     return {
       ...queryableOf(send, readsAtOnce, this.session.cursors),
       ...end,
-      savepoint: (name) =>
-        this.isGated ? this.openForRuntime() : this.whileOpen(() => native.savepoint(name)),
+      savepoint: (name) => {
+        this.newest = undefined;
+        return this.isGated ? this.openForRuntime() : this.whileOpen(() => native.savepoint(name));
+      },
     };
   }
 

@@ -51,17 +51,18 @@ export function patchActivities(client: WatchedClient, source: MiddlewareSource)
       return start({ ...route, transaction }, activity, parent ?? joinedActivity());
     },
   );
-  wrapMethod(runtime, 'connection', async (connect, [options]: [object?]) => {
-    const opening = client.openings.current;
-    if (opening === undefined) return connect(options);
-    const connection = (await connect({ activityParent: opening.parent, ...options })) as object;
-    wrapMethod(
-      connection,
-      'transaction',
-      async (begin, args) => (opening.transaction = (await begin(...args)) as RuntimeTransaction),
-    );
-    return connection;
-  });
+  wrapMethod(runtime, 'connection', (connect, [options]: [object?]) =>
+    client.openings.request(async (opening) => {
+      if (opening === undefined) return connect(options);
+      const connection = (await connect({ activityParent: opening.parent, ...options })) as object;
+      wrapMethod(
+        connection,
+        'transaction',
+        async (begin, args) => (opening.ofRuntime = (await begin(...args)) as RuntimeTransaction),
+      );
+      return connection;
+    }),
+  );
 }
 
 /** Runs work as a savepoint's activity. This is for the savepoint of a nested locked call, which Prisma doesn't begin itself. */

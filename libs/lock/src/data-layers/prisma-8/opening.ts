@@ -2,8 +2,7 @@
  * Lets the library choose the connection of a `db.transaction()`. Prisma doesn't tell its driver who needs a connection, so the async
  * context carries the choice there.
  *
- * The application may have replaced `db.transaction()` by a wrapper that begins several transactions, as a retry does. Each of those gets
- * its connection in the same way, one after another.
+ * The application may have replaced `db.transaction()` by a wrapper that begins several transactions, as a retry or an audit log does.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { Activity, Connection, RuntimeTransaction, Tx } from './private-members.js';
@@ -11,14 +10,16 @@ import type { Activity, Connection, RuntimeTransaction, Tx } from './private-mem
 /** Begins a transaction of Prisma around a callback. */
 export type Begin = <T>(callback: (tx: Tx) => PromiseLike<T>) => Promise<T>;
 
-/** One call of `db.transaction()`. */
+/** One call of `db.transaction()`, or one of its connections. */
 export interface Opening {
   connect(): Promise<Connection>;
+  /** Returns an opening for one connection of the call. Without this method, the call has one connection at a time. */
+  branch?(): Opening;
   /** The activity around the transaction, if that is a savepoint: see `middleware.ts`. */
   readonly parent?: Activity | undefined;
-  /** The latest transaction that the call has begun, if the client has a data layer. */
-  transaction?: RuntimeTransaction;
-  /** While the call has a connection, a request for another comes from a middleware, and has nothing to do with this call. */
+  /** The latest transaction that Prisma's runtime has begun on the connection, if the client has a data layer. */
+  ofRuntime?: RuntimeTransaction;
+  /** While the call has a connection, another `db.transaction()` is a call of its own, such as that of a middleware. */
   hasConnection?: boolean;
   isOver?: boolean;
 }
@@ -39,6 +40,13 @@ export class Openings {
     } finally {
       opening.isOver = true;
     }
+  }
+
+  /** Runs the runtime's request for a connection, and tells it which opening will provide that. */
+  request<T>(send: (opening: Opening | undefined) => T): T {
+    const opening = this.context.getStore();
+    const branch = opening?.isOver ? undefined : opening?.branch?.();
+    return branch === undefined ? send(this.current) : this.context.run(branch, send, branch);
   }
 
   /** Resolves to the connection for the {@link current} call. Returns undefined if there is no such call. */

@@ -12,18 +12,13 @@ import { PLAIN_WORDING } from '../../transactions/state/transaction-source.js';
 import { missingMembersText } from '../../utils/private-members.js';
 import { InjectedLayer, linkOf } from '../shared/injected-client-layer.js';
 import { adopt, failLate } from './callbacks.js';
-import { connectionOfSavepoint, PooledTransaction } from './connections.js';
+import { connectionOfSavepoint, type PooledTransaction } from './connections.js';
 import { queryOn } from './driver-statements.js';
 import type { Handle } from './handle.js';
 import { activityAround, inActivity, patchActivities } from './middleware.js';
 import type { Begin, Opening } from './opening.js';
-import {
-  missingTransactionMembers,
-  type Client,
-  type Options,
-  type RuntimeTransaction,
-  type Tx,
-} from './private-members.js';
+import { PooledOpening } from './pooled-opening.js';
+import { missingTransactionMembers, type Client, type Options, type Tx } from './private-members.js';
 import type { WatchedClient } from './watch.js';
 
 type Callback = (tx: Tx) => PromiseLike<unknown>;
@@ -58,9 +53,8 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
 
   /** Begins the transaction of a locked call, with the isolation level and the `timeout` of the client's `transactionOptions`. */
   async transaction<T>(work: Work<T>): Promise<T> {
-    let pooled: PooledTransaction | undefined;
     let first: PooledTransaction | undefined;
-    const opening = { connect: () => (pooled = new PooledTransaction(this.client.pool, true)).connect() };
+    const opening = new PooledOpening(this.client.pool, true);
     // The application's wrapper of `db.transaction()` may retry, or swallow an error. The method runs only once, and its error stands.
     const confirm = async (): Promise<T> => {
       const result = (await first?.work) as T;
@@ -69,7 +63,7 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
     };
     const start = (tx: Tx): Promise<T> =>
       first === undefined
-        ? this.runIn((first = pooled ?? refuseReplacedMethod()), opening, tx, work)
+        ? this.runIn((first = opening.find(tx) ?? refuseReplacedMethod()), tx, work)
         : confirm();
     try {
       await this.client.openings.run(opening, (callback) => this.client.root.transaction(callback), start);
@@ -124,19 +118,17 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
   private async runOwnTransaction(begin: Begin, callback: Callback): Promise<unknown> {
     let pooled: PooledTransaction | undefined;
     let ending: Promise<unknown> | undefined;
-    const opening = { connect: () => (pooled = new PooledTransaction(this.client.pool, false)).connect() };
-    // Without a connection, `db.transaction()` is a test's stub.
+    const opening = new PooledOpening(this.client.pool, false);
     const attempt = (tx: Tx): PromiseLike<unknown> =>
-      pooled === undefined
+      (pooled = opening.find(tx)) === undefined
         ? callback(tx)
         : new Promise((resolve, reject) => {
-            ending = this.runAttempt(pooled as PooledTransaction, opening, tx, callback, {
-              resolve,
+            ending = this.runAttempt(pooled as PooledTransaction, tx, callback, { resolve, reject }).catch(
               reject,
-            }).catch(reject);
+            );
           });
     // The caller must find the locks of the transaction free.
-    return this.client.openings.run(opening, begin, attempt).finally(() => ending);
+    return this.client.openings.run(opening, begin, attempt).finally(() => pooled?.hasRules && ending);
   }
 
   /**
@@ -146,7 +138,6 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
    */
   private runAttempt(
     pooled: PooledTransaction,
-    opening: Opening,
     tx: Tx,
     callback: Callback,
     prisma: Omit<PromiseWithResolvers<unknown>, 'promise'>,
@@ -167,12 +158,13 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
     };
     return this.runOwn(async (inside) => {
       try {
-        prisma.resolve(await Promise.race([this.runIn(pooled, opening, tx, inside), pooled.ended]));
+        prisma.resolve(await Promise.race([this.runIn(pooled, tx, inside), pooled.ended]));
       } catch (error) {
         // If a lock is lost, the callback may still run. Prisma learns of the error only after the callback, or it would reject the
         // callback's next query with an error that doesn't name the lock. The ROLLBACK can't wait that long.
         if (pooled.transaction?.hasLocks || pooled.transaction?.failure) await pooled.abort();
-        else await Promise.allSettled([(prisma.reject(error), pooled.ended)]);
+        else prisma.reject(error);
+        await pooled.ended.catch(() => undefined);
         throw error;
       }
       return pooled.ended;
@@ -180,8 +172,8 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
   }
 
   /** Runs work in a transaction that Prisma has begun on a connection from the pool. */
-  private runIn<T>(pooled: PooledTransaction, opening: Opening, tx: Tx, work: Work<T>): Promise<T> {
-    const handle = Object.assign(attach(pooled.handle, opening, tx), { isGated: true });
+  private runIn<T>(pooled: PooledTransaction, tx: Tx, work: Work<T>): Promise<T> {
+    const handle = Object.assign(attach(pooled.handle, pooled, tx), { isGated: true });
     return (pooled.work = work(handle).finally(() => (handle.isGated = false)));
   }
 
@@ -210,8 +202,8 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
 }
 
 /** Gives a handle what Prisma's runtime has made for its transaction. */
-function attach(handle: Handle, { transaction }: Opening, tx: Tx): Handle {
-  const missing = missingTransactionMembers(transaction ?? refuseReplacedMethod());
+function attach(handle: Handle, { ofRuntime = refuseReplacedMethod() }: Opening, tx: Tx): Handle {
+  const missing = missingTransactionMembers(ofRuntime);
   if (missing.length > 0)
     throw new LockConfigurationError(
       missingMembersText(
@@ -220,7 +212,6 @@ function attach(handle: Handle, { transaction }: Opening, tx: Tx): Handle {
         "So prismaTransactions() can't make its queries join a transaction.",
       ),
     );
-  const ofRuntime = transaction as RuntimeTransaction;
   return Object.assign(handle, { tx, ofRuntime, activity: ofRuntime.stack.top.activity });
 }
 

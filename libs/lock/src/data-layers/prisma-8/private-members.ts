@@ -19,6 +19,7 @@ export interface Client {
 
 /** What the callback of `db.transaction()` gets. */
 export interface Tx {
+  execute(plan: unknown): Promise<unknown>;
   transaction<T>(work: (inner: Tx) => PromiseLike<T>): Promise<T>;
 }
 
@@ -71,6 +72,7 @@ export interface DriverTransaction extends Queryable {
 
 /** The runtime's object for a transaction. */
 export interface RuntimeTransaction {
+  execute(plan: unknown): Promise<unknown>;
   readonly runtime: { startTransactionActivity(parent: Activity): Promise<Activity> };
   /** The transaction and its open savepoints. */
   readonly stack: { readonly top: { readonly activity: Activity } };
@@ -115,5 +117,5 @@ export function missingRuntimeMembers(client: Client): readonly string[] {
 
 /** Does the same for a transaction of the runtime, which can't be checked before it has begun. */
 export function missingTransactionMembers(transaction: unknown): readonly string[] {
-  return missingMembers(transaction, ['runtime.startTransactionActivity', 'stack.top.activity']);
+  return missingMembers(transaction, ['execute', 'runtime.startTransactionActivity', 'stack.top.activity']);
 }
