@@ -373,7 +373,7 @@ describe.each(databasesWith('MySQL'))('clsTransactions on $database', ({ start, 
       app = await startApplication(layer, { query: (tx: EntityManager, text) => tx.query(text) });
       await app.get(Shop).count();
       expect(await quantity()).toBe(1);
-      await expect(startApplication(layer)).rejects.toThrow(/knows Prisma, Drizzle, Knex and Kysely/);
+      await expect(startApplication(layer)).rejects.toThrow(/knows Prisma 6 and 7, Drizzle, Knex and Kysely/);
     });
 
     it('refuses a key that typeormLock() has locked before', async () => {
