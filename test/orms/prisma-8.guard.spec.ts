@@ -319,7 +319,6 @@ describe("a lock that is lost in the application's transaction", () => {
 
 describe("the application's wrapper of db.transaction()", () => {
   type Work = (tx: Queries) => Promise<unknown>;
-  type Nesting = Queries & { transaction(work: Work): Promise<unknown> };
   type Wrap = (begin: (around?: Work) => Promise<unknown>, work: Work) => Promise<unknown>;
   const wrapped = (db: Prisma8, wrap: Wrap) =>
     ({
@@ -345,7 +344,7 @@ describe("the application's wrapper of db.transaction()", () => {
 
   it('can begin a savepoint after the callback', async () => {
     const audit: Wrap = (begin, work) =>
-      begin((tx) => work(tx).then(() => (tx as Nesting).transaction((inner) => sell(inner, 2))));
+      begin((tx) => work(tx).then(() => tx.transaction((inner) => sell(inner, 2))));
     const { db } = await start(wrapped(connect(), audit));
     await db.transaction((tx) => sell(tx, 1));
     expect(await idsOf('Sale')).toEqual([1, 2]);

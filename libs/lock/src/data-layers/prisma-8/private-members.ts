@@ -19,7 +19,7 @@ export interface Client {
 
 /** What the callback of `db.transaction()` gets. */
 export interface Tx {
-  execute(plan: unknown): Promise<unknown>;
+  execute: (plan: unknown) => Promise<unknown>;
   transaction<T>(work: (inner: Tx) => PromiseLike<T>): Promise<T>;
 }
 
@@ -72,7 +72,7 @@ export interface DriverTransaction extends Queryable {
 
 /** The runtime's object for a transaction. */
 export interface RuntimeTransaction {
-  execute(plan: unknown): Promise<unknown>;
+  execute: (plan: unknown) => Promise<unknown>;
   readonly runtime: { startTransactionActivity(parent: Activity): Promise<Activity> };
   /** The transaction and its open savepoints. */
   readonly stack: { readonly top: { readonly activity: Activity } };
