@@ -1,3 +1,4 @@
+import { wrapMethod } from '../../utils/wrap-method.js';
 import { PooledTransaction } from './connections.js';
 import type { Pool } from './driver-statements.js';
 import type { Opening } from './opening.js';
@@ -43,9 +44,7 @@ function findOwner(tx: Tx, candidates: readonly PooledTransaction[]): PooledTran
   using restore = new DisposableStack();
   for (const candidate of candidates) {
     const transaction = candidate.ofRuntime as RuntimeTransaction;
-    const { execute } = transaction;
-    restore.defer(() => void (transaction.execute = execute));
-    transaction.execute = () => Promise.resolve((owner = candidate));
+    restore.defer(wrapMethod(transaction, 'execute', () => Promise.resolve((owner = candidate))));
   }
   tx.execute(undefined).catch(() => undefined);
   return owner;
