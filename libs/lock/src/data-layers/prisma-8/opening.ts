@@ -10,11 +10,9 @@ import type { Activity, Connection, RuntimeTransaction, Tx } from './private-mem
 /** Begins a transaction of Prisma around a callback. */
 export type Begin = <T>(callback: (tx: Tx) => PromiseLike<T>) => Promise<T>;
 
-/** One call of `db.transaction()`, or one of its connections. */
+/** One call of `db.transaction()` that has one connection at a time, or one connection of a {@link BranchingOpening}. */
 export interface Opening {
   connect(): Promise<Connection>;
-  /** Returns an opening for one connection of the call. Without this method, the call has one connection at a time. */
-  branch?(): Opening;
   /** The activity around the transaction, if that is a savepoint: see `middleware.ts`. */
   readonly parent?: Activity | undefined;
   /** The latest transaction that Prisma's runtime has begun on the connection, if the client has a data layer. */
@@ -24,17 +22,27 @@ export interface Opening {
   isOver?: boolean;
 }
 
+/** One call of `db.transaction()` that may have several connections at once. */
+export interface BranchingOpening {
+  /** Returns the opening for one more connection. */
+  branch(): Opening;
+  readonly hasConnection: boolean;
+  isOver?: boolean;
+}
+
+type Call = Opening | BranchingOpening;
+
 /** The calls of `db.transaction()` on one client. */
 export class Openings {
-  private readonly context = new AsyncLocalStorage<Opening | undefined>();
+  private readonly context = new AsyncLocalStorage<Call | undefined>();
 
   /** The call around the running code, if it is about to request a connection. */
-  get current(): Opening | undefined {
+  get current(): Call | undefined {
     const opening = this.context.getStore();
     return opening?.hasConnection || opening?.isOver ? undefined : opening;
   }
 
-  async run<T>(opening: Opening, begin: Begin, callback: (tx: Tx) => PromiseLike<T>): Promise<T> {
+  async run<T>(opening: Call, begin: Begin, callback: (tx: Tx) => PromiseLike<T>): Promise<T> {
     try {
       return await this.context.run(opening, () => begin((tx) => this.context.run(undefined, callback, tx)));
     } finally {
@@ -45,14 +53,16 @@ export class Openings {
   /** Runs the runtime's request for a connection, and tells it which opening will provide that. */
   request<T>(send: (opening: Opening | undefined) => T): T {
     const opening = this.context.getStore();
-    const branch = opening?.isOver ? undefined : opening?.branch?.();
-    return branch === undefined ? send(this.current) : this.context.run(branch, send, branch);
+    if (opening === undefined || opening.isOver) return send(undefined);
+    if ('connect' in opening) return send(opening.hasConnection ? undefined : opening);
+    const branch = opening.branch();
+    return this.context.run(branch, send, branch);
   }
 
-  /** Resolves to the connection for the {@link current} call. Returns undefined if there is no such call. */
+  /** Resolves to the connection for the {@link current} call. Returns undefined if no call expects one. */
   connect(): Promise<Connection> | undefined {
     const opening = this.current;
-    if (opening === undefined) return undefined;
+    if (opening === undefined || !('connect' in opening)) return undefined;
     const free = (): void => void (opening.hasConnection = false);
     opening.hasConnection = true;
     return opening.connect().then(

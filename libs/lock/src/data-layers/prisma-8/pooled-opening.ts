@@ -1,14 +1,14 @@
 import { wrapMethod } from '../../utils/wrap-method.js';
 import { PooledTransaction } from './connections.js';
 import type { Pool } from './driver-statements.js';
-import type { Opening } from './opening.js';
-import type { Connection, RuntimeTransaction, Tx } from './private-members.js';
+import type { BranchingOpening } from './opening.js';
+import type { RuntimeTransaction, Tx } from './private-members.js';
 
 /**
  * A call of `db.transaction()` that gets its connections from the pool. If the application has wrapped that method, the call may have
  * several at once, such as one for an audit log.
  */
-export class PooledOpening implements Opening {
+export class PooledOpening implements BranchingOpening {
   private readonly all: PooledTransaction[] = [];
 
   /** @param isOfLock - whether a locked call begins the transaction, and not the application */
@@ -19,10 +19,6 @@ export class PooledOpening implements Opening {
 
   get hasConnection(): boolean {
     return this.all.some((each) => each.hasConnection);
-  }
-
-  connect(): Promise<Connection> {
-    return this.branch().connect();
   }
 
   branch(): PooledTransaction {
