@@ -154,6 +154,29 @@ it('without a lock, stores no more of a write that is not awaited than Prisma al
   expect(await outcomeOn((await start()).db, 1)).toEqual(await outcomeOn(connect(), 2));
 });
 
+it('without a lock, stores and rejects a write that is on its way at the COMMIT, as Prisma alone does', async () => {
+  const waiters = `SELECT 1 FROM pg_locks WHERE NOT granted AND relation = '"Sale"'::regclass`;
+  const outcomeOn = async (db: Prisma8, id: number) => {
+    const hasReturned = gate();
+    let late: unknown;
+    let ending: unknown;
+    await bench.dataSource.transaction(async (blocker) => {
+      await blocker.query('LOCK TABLE "Sale"');
+      ending = db.transaction(async (tx) => {
+        late = rawOnPrisma8(tx, `INSERT INTO "Sale" VALUES (${id}, 1) RETURNING id`).catch(String);
+        await eventually('the write waits', async () => (await blocker.query<unknown[]>(waiters)).length > 0);
+        hasReturned.open();
+      });
+      await hasReturned.passed;
+    });
+    await ending;
+    return [await late, (await idsOf('Sale')).includes(id)];
+  };
+  const alone = await outcomeOn(connect(), 2);
+  expect(alone).toEqual([expect.stringContaining('The statement may have been sent'), true]);
+  expect(await outcomeOn((await start()).db, 1)).toEqual(alone);
+});
+
 it('lets the queries that a failed nested transaction has not awaited end, and undoes them', async () => {
   const { db, locked } = await start();
   const late: unknown[] = [];

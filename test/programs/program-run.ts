@@ -77,9 +77,15 @@ function usesHandle({ application: { setup }, manager }: Place): boolean {
 /** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
 function isLateForClient(error: unknown, { around }: Place): boolean {
   return (
-    /Transaction (is |query )?already|after the transaction has ended/.test(String(error)) &&
-    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
+    /Transaction (is |query )?already|after the transaction has ended|may have been sent/.test(
+      String(error),
+    ) && around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
   );
+}
+
+/** Prisma 8 commits such a query if it is already on its way, and still rejects it. Its error says so. */
+function isSentLate(error: unknown, place: Place): boolean {
+  return isLateForClient(error, place) && String(error).includes('may have been sent');
 }
 
 /** Prisma 8 rejects all other work on a `tx` while a savepoint is open on it, also without the library. So parallel code begins none. */
@@ -113,7 +119,7 @@ interface Write {
   readonly id: number;
   readonly place: Place;
   hasFailed: boolean;
-  /** Whether it may be stored although its `save()` has failed. */
+  /** Whether it may be stored although its query or `save()` has failed. */
   mayStay?: boolean;
   /** Whether the library promises nothing about it. */
   isUnchecked?: boolean;
@@ -457,7 +463,12 @@ export class ProgramRun {
 
   private async write(place: Place, sql: (id: number) => string): Promise<void> {
     const write = this.beginWrite(place);
-    await place.application.query(sql(write.id), place.manager);
+    try {
+      await place.application.query(sql(write.id), place.manager);
+    } catch (error) {
+      write.mayStay = isSentLate(error, place);
+      throw error;
+    }
     write.hasFailed = false;
   }
 
