@@ -177,6 +177,18 @@ it('without a lock, stores and rejects a write that is on its way at the COMMIT,
   expect(await outcomeOn((await start()).db, 1)).toEqual(alone);
 });
 
+it('waits for a write that is not awaited, in a transaction that is begun under a lock', async () => {
+  const { db, shop } = await start();
+  let late: unknown;
+  await shop.sell(() =>
+    db.transaction(async (tx) => {
+      late = caught(sell(tx, 1).then(() => sell(tx, 2)));
+      await sell(tx, 3);
+    }),
+  );
+  expect([await late, await idsOf('Sale')]).toEqual(['fine', [1, 2, 3]]);
+});
+
 it('lets the queries that a failed nested transaction has not awaited end, and undoes them', async () => {
   const { db, locked } = await start();
   const late: unknown[] = [];
@@ -338,6 +350,25 @@ describe("a lock that is lost in the application's transaction", () => {
     expect(await caught(db.transaction((tx) => tx.transaction(work)))).toBe('LOCK_LOST');
     expect([late, await idsOf('Sale')]).toEqual(['LOCK_LOST', [2]]);
   });
+
+  it('closes the connection if the ROLLBACK fails, so that no other request gets its transaction', async () => {
+    const pool = new Pool({ connectionString: bench.server.url, max: 1 });
+    cleanUps.push(() => pool.end());
+    // The connection stays usable, as it does after the `query_timeout` of pg.
+    pool.once('connect', (client: Client) => {
+      const send = client.query.bind(client) as (...args: unknown[]) => unknown;
+      const query = (...args: unknown[]) => (args[0] === 'ROLLBACK' ? fails() : send(...args));
+      Object.assign(client, { query });
+    });
+    // Prisma's driver would close it too, but with an error of its own.
+    const reasons: string[] = [];
+    pool.on('release', (error) => error && reasons.push(error.message));
+    const { db, locked, lose } = await start(connect({ pg: pool }));
+    const work = (tx: Queries) => locked(() => sell(tx, 1).then(() => lose('stock')));
+    expect(await caught(db.transaction(work))).toBe('LOCK_LOST');
+    await db.transaction((tx) => sell(tx, 2));
+    expect([reasons, await idsOf('Sale')]).toEqual([[expect.stringContaining('declined')], [2]]);
+  });
 });
 
 describe("the application's wrapper of db.transaction()", () => {
@@ -394,6 +425,45 @@ describe("the application's wrapper of db.transaction()", () => {
     await locked(() => sell(db, 5));
     await expect(locked(() => sell(db, 6).then(fails))).rejects.toThrow('declined');
     expect(await idsOf('Sale')).toEqual([1, 2, 3, 4, 5, 101, 102, 103, 104]);
+  });
+
+  it('can have a second transaction that begins inside the first', async () => {
+    const audit: Wrap = (begin, work) =>
+      begin((tx) => begin((side) => work(tx).finally(() => sell(side, 100))));
+    const { db, locked } = await start(wrapped(connect(), audit));
+    let seen: unknown;
+    const idOf = (on: Queries) => rawOnPrisma8(on, 'SELECT pg_backend_pid()');
+    await db.transaction((tx) => locked(async () => (seen = [await idOf(db), await idOf(tx)])));
+    const [ofClient, ofTx] = seen as unknown[];
+    expect(ofClient).toEqual(ofTx);
+  });
+
+  it('can call db.transaction() again, which keeps its own locks until its commit', async () => {
+    let isKept: boolean | undefined;
+    let calls = 0;
+    const audit = () => db.transaction((tx) => shop.sell(() => sell(tx, 2)).then(() => isHeld('stock')));
+    const auditing: Wrap = (begin, work) =>
+      begin(async (tx) => {
+        if (calls++ === 0) isKept = await audit();
+        return work(tx);
+      });
+    const { db, shop, isHeld } = await start(wrapped(connect(), auditing));
+    await db.transaction((tx) => sell(tx, 1));
+    expect([isKept, await idsOf('Sale')]).toEqual([true, [1, 2]]);
+  });
+
+  it('waits for the locked method if its deadline passes inside a transaction with a lock', async () => {
+    const isLate = gate();
+    const deadline: Wrap = (begin, work) =>
+      begin((tx) => Promise.race([work(tx), isLate.passed.then(fails)]));
+    const { db, locked } = await start(wrapped(connect(), deadline));
+    let late: unknown;
+    const work = async () => {
+      await sell(db, 1).then(isLate.open);
+      await sleep(100);
+      late = await caught(sell(db, 2));
+    };
+    expect([await caught(locked(work)), late, await idsOf('Sale')]).toEqual(['declined', 'fine', []]);
   });
 
   it('can hold a connection of its own', async () => {
@@ -512,6 +582,16 @@ describe('the setup', () => {
     const { db, locked } = await start(connect({ pg }), { strategy: sqlLock({ url: bench.server.url }) });
     await times(8, () => locked(() => count(db)));
     expect(await quantityOf(bench)).toBe(8);
+  });
+
+  it("begins a new transaction in a callback of pg, which has the async context of its connection's first user", async () => {
+    const pool = new Pool({ connectionString: bench.server.url });
+    const { db, locked } = await start(connect({ pg: pool }));
+    await caught(db.transaction(fails));
+    const work = () => db.transaction((tx) => sell(tx, 1)).then(() => locked(() => sell(db, 2)));
+    const result = await new Promise((resolve) => pool.query('SELECT 1', () => resolve(caught(work()))));
+    expect([result, await idsOf('Sale'), pool.idleCount]).toEqual(['fine', [1, 2], pool.totalCount]);
+    await pool.end();
   });
 
   it('rejects a locked call on a single pg.Client, whose transaction other requests would share', async () => {

@@ -77,15 +77,18 @@ function usesHandle({ application: { setup }, manager }: Place): boolean {
 /** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
 function isLateForClient(error: unknown, { around }: Place): boolean {
   return (
-    /Transaction (is |query )?already|after the transaction has ended|may have been sent/.test(
-      String(error),
-    ) && around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
+    /Transaction (is |query )?already|after the transaction has ended/.test(String(error)) &&
+    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
   );
 }
 
-/** Prisma 8 commits such a query if it is already on its way, and still rejects it. Its error says so. */
-function isSentLate(error: unknown, place: Place): boolean {
-  return isLateForClient(error, place) && String(error).includes('may have been sent');
+/** Prisma 8 commits such a query if it is already on its way, and still rejects it. Under a lock, the commit waits for the query. */
+function isSentLate(error: unknown, { around }: Place): boolean {
+  return (
+    String(error).includes('may have been sent') &&
+    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock) &&
+    !around.some(({ kind }) => kind.endsWith('call'))
+  );
 }
 
 /** Prisma 8 rejects all other work on a `tx` while a savepoint is open on it, also without the library. So parallel code begins none. */
@@ -186,7 +189,8 @@ export class ProgramRun {
       if (
         /Deadlock found|a transaction around this one/.test(text) ||
         isConflict ||
-        isLateForClient(error, place)
+        isLateForClient(error, place) ||
+        isSentLate(error, place)
       )
         place.request.hasThrown = true;
       else if (

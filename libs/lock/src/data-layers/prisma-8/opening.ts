@@ -51,12 +51,13 @@ export class Openings {
   }
 
   /** Runs the runtime's request for a connection, and tells it which opening will provide that. */
-  request<T>(send: (opening: Opening | undefined) => T): T {
+  request<T>(send: (opening: Opening | undefined) => Promise<T>): Promise<T> {
     const opening = this.context.getStore();
     if (opening === undefined || opening.isOver) return send(undefined);
     if ('connect' in opening) return send(opening.hasConnection ? undefined : opening);
     const branch = opening.branch();
-    return this.context.run(branch, send, branch);
+    // A socket that the pool opens now keeps this async context, and passes it on to the callbacks and events of pg.
+    return this.context.run(branch, send, branch).finally(() => (branch.isOver = true));
   }
 
   /** Resolves to the connection for the {@link current} call. Returns undefined if no call expects one. */
