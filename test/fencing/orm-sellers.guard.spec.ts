@@ -7,12 +7,13 @@ import { eventually } from '../support/eventually';
 import { ORM_NAMES } from '../support/orms/orms';
 import { createStock, quantityOf } from '../support/orms/orm-application';
 import { startRedis, type RedisServer } from '../support/servers/redis-server';
+import { shareOf } from '../support/servers/twins';
 import { describeWithTwin } from '../support/typeorm/lock-bench';
 
 const WORKER = compiledWorker(require.resolve('./orm-seller.worker'));
 
-describeWithTwin('MariaDB', 'two servers', (bench) => {
-  describe.each(ORM_NAMES)('with %s', (name) => {
+describeWithTwin('MariaDB', 'two servers', (bench, isPostgres) => {
+  describe.each(shareOf(ORM_NAMES, Number(isPostgres), 2))('with %s', (name) => {
     let redis: RedisServer;
     let first: ChildProcess;
     let second: ChildProcess;

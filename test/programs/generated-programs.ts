@@ -8,9 +8,13 @@ import { ProgramRun } from './program-run';
 import { createSpellings, SPELLINGS, statementsOf, TAKEN_ENTRY } from './spellings';
 
 /** `npm run test:programs` sets them. */
-export const numRuns = Number(process.env.PROGRAMS_PER_SETUP ?? (isShortMatrix() ? 10 : 20));
+export const numRuns = runsOr(10);
 export const seed = Number(process.env.PROGRAMS_SEED ?? 1);
 export const endOnFailure = process.env.PROGRAMS_SHRINK !== 'true';
+
+function runsOr(inShortMatrix: number): number {
+  return Number(process.env.PROGRAMS_PER_SETUP ?? (isShortMatrix() ? inShortMatrix : 20));
+}
 
 /**
  * Runs generated programs with locks on each database and data layer.
@@ -18,6 +22,8 @@ export const endOnFailure = process.env.PROGRAMS_SHRINK !== 'true';
  * @param isBlind - whether the library's guesses were made useless, so that it may refuse any program
  */
 export function describePrograms(title: string, isBlind: boolean): void {
+  // Each setup has a seed of its own, so few programs per setup are still many in all.
+  const runs = runsOr(4);
   let redis: SharedServer;
   beforeAll(async () => (redis = await sharedRedis()));
   afterAll(() => redis.stop());
@@ -68,7 +74,7 @@ export function describePrograms(title: string, isBlind: boolean): void {
         try {
           await fc.assert(keepsPromise, {
             // On MySQL and MariaDB, a duplicate leaves its transaction usable, so fewer programs suffice.
-            numRuns: (hasDuplicates && !isPostgres ? Math.ceil(numRuns / 4) : numRuns) + rare.length,
+            numRuns: (hasDuplicates && !isPostgres ? Math.ceil(runs / 4) : runs) + rare.length,
             examples: rare.map((program) => [program, isBlind ? 'functions' : 'plain']),
             seed: seed * 100 + setups.indexOf(setup) * 2 + Number(isPostgres) + 50 * Number(isBlind),
             timeout: 90_000,
@@ -79,7 +85,7 @@ export function describePrograms(title: string, isBlind: boolean): void {
           for (const application of new Set([one, other])) await application.close();
         }
       },
-      120_000 + numRuns * 2_000,
+      120_000 + runs * 2_000,
     );
   });
 }

@@ -22,6 +22,7 @@ import { runStatements } from '../../libs/lock/src/sql/statement-script';
 import { eventually } from '../support/eventually';
 import { cachePassword } from '../support/servers/mysql-server';
 import { requireServer } from '../support/servers/server-package';
+import { shareOf } from '../support/servers/twins';
 import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import {
   insertRow,
@@ -217,7 +218,11 @@ describeOnDatabases('the lock table', (bench, isPostgres, isMysql) => {
       });
     }
 
-    it.each(origins)('keeps the rows, tokens and holdAtLeast of %s', async (origin) => {
+    // The manual teaches `Install`, so that meets every origin even in the short matrix.
+    const others = Object.keys(ways).slice(1);
+    const tried = way === 'Install' ? origins : shareOf(origins, others.indexOf(way), others.length);
+
+    it.each(tried)('keeps the rows, tokens and holdAtLeast of %s', async (origin) => {
       await restore(origin);
       const rows = await rowsOf(url);
       await install();

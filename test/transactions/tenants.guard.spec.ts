@@ -8,7 +8,7 @@ import type { EntityManager } from 'typeorm';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
 import { allSetupsOn, startApplication, type Application } from '../programs/applications';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { dealtTo } from '../support/servers/twins';
+import { dealtTo, shareOf } from '../support/servers/twins';
 import { describeOnDatabases } from '../support/typeorm/lock-bench';
 
 let redis: SharedServer;
@@ -69,7 +69,11 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres, _isMysql, n
     for (const sql of [...TABLES, ...database.schema]) await bench.dataSource.query(sql);
   });
 
-  describe.each(dealtTo(name, setups))('with $client and $strategy', (setup) => {
+  const dealt = dealtTo(name, setups);
+  // On PostgreSQL, `programs-one-answer` generates such programs for every client, too.
+  const generating = isPostgres ? shareOf(dealt, 0, 3) : dealt;
+
+  describe.each(dealt)('with $client and $strategy', (setup) => {
     const standsAlone = STANDS_ALONE.test(setup.client);
     let app: Application;
     let keys = 0;
@@ -88,84 +92,85 @@ describeOnDatabases('a tenant in a locked call', (bench, isPostgres, _isMysql, n
     const asA = <T>(work: () => Promise<T>) => call(() => take('a').then(work));
     const nestedB = () => call(() => take('b'));
 
-    it('is that of the same program without the library, or is refused, in generated programs', async () => {
-      type Take = { tenant: string; form: number };
-      type Part = { kind: string; take: Take; steps: Step[]; fails: boolean };
-      type Step = 'read' | Take | Part | Part[];
-      const taking = fc.record({
-        tenant: fc.constantFrom(...'abc'),
-        form: fc.nat(database.setters.length - 1),
-      });
-      const partOf = (step: fc.Arbitrary<Step>) =>
-        fc.record({
-          kind: fc.constantFrom('call', 'transaction', 'helper'),
-          take: taking,
-          steps: fc.array(step, { maxLength: 3 }),
-          fails: fc.constantFrom(false, false, true),
+    if (generating.includes(setup))
+      it('is that of the same program without the library, or is refused, in generated programs', async () => {
+        type Take = { tenant: string; form: number };
+        type Part = { kind: string; take: Take; steps: Step[]; fails: boolean };
+        type Step = 'read' | Take | Part | Part[];
+        const taking = fc.record({
+          tenant: fc.constantFrom(...'abc'),
+          form: fc.nat(database.setters.length - 1),
         });
-      const stepOf = (depth: number): fc.Arbitrary<Step> => {
-        if (depth === 0) return fc.oneof(fc.constant('read' as const), taking);
-        const part = partOf(stepOf(depth - 1));
-        return fc.oneof(stepOf(0), part, part, fc.array(part, { minLength: 2, maxLength: 2 }));
-      };
-
-      /** A careful program sets its tenant again after code that may have meant another one for it. */
-      async function run(program: Part, isLocked: boolean, isCareful: boolean): Promise<unknown> {
-        const send = ({ tenant, form }: Take, tx?: EntityManager) =>
-          app.query(database.setters[form].replace('?', tenant), tx);
-        const runPart = async (part: Part, around: Take, aroundTx?: EntityManager): Promise<unknown> => {
-          const log: unknown[] = [];
-          // A helper is a nested call that sets no tenant, and so has its caller's.
-          const isHelper = part.kind === 'helper';
-          const work = async (tx?: EntityManager) => {
-            let own = isHelper ? around : part.take;
-            if (!isHelper) await send(own, tx);
-            for (const step of part.steps) {
-              if (step === 'read') log.push(await seen(tx));
-              else if ('tenant' in step) await (isHelper || send((own = step), tx));
-              else {
-                const parts = [step]
-                  .flat()
-                  .map((each) =>
-                    Array.isArray(step) && each.kind === 'helper' ? { ...each, kind: 'call' } : each,
-                  );
-                const answers = await Promise.allSettled(parts.map((each) => runPart(each, own, tx)));
-                log.push(
-                  answers.map((each) => (each.status === 'fulfilled' ? each.value : String(each.reason))),
-                );
-                const isDoubtful = ({ kind }: Part) =>
-                  kind === 'call' || (kind === 'transaction' && !standsAlone);
-                if (isCareful && (parts.some(isDoubtful) || parts.some(({ kind }) => kind === 'helper')))
-                  await send(own, tx);
-              }
-            }
-            log.push(await seen(tx));
-            if (part.fails) await fail();
-          };
-          const alone = () => (isHelper ? work(aroundTx) : outside(() => app.transaction(work)));
-          const inLock = () => (part.kind === 'transaction' ? app.transaction(work) : call(() => work()));
-          await (isLocked ? inLock() : alone()).catch(
-            (error: unknown) => error instanceof RangeError || Promise.reject(error as Error),
-          );
-          return log;
+        const partOf = (step: fc.Arbitrary<Step>) =>
+          fc.record({
+            kind: fc.constantFrom('call', 'transaction', 'helper'),
+            take: taking,
+            steps: fc.array(step, { maxLength: 3 }),
+            fails: fc.constantFrom(false, false, true),
+          });
+        const stepOf = (depth: number): fc.Arbitrary<Step> => {
+          if (depth === 0) return fc.oneof(fc.constant('read' as const), taking);
+          const part = partOf(stepOf(depth - 1));
+          return fc.oneof(stepOf(0), part, part, fc.array(part, { minLength: 2, maxLength: 2 }));
         };
-        return runPart({ ...program, kind: 'call', fails: false }, program.take);
-      }
 
-      let refused = 0;
-      const isSame = fc.property(partOf(stepOf(2)), fc.boolean(), async (program, isCareful) => {
-        const locked = await run(program, true, isCareful).catch(String);
-        if (!isCareful && /has changed/i.test(String(locked))) refused += 1;
-        else expect(locked).toEqual(await run(program, false, isCareful));
+        /** A careful program sets its tenant again after code that may have meant another one for it. */
+        async function run(program: Part, isLocked: boolean, isCareful: boolean): Promise<unknown> {
+          const send = ({ tenant, form }: Take, tx?: EntityManager) =>
+            app.query(database.setters[form].replace('?', tenant), tx);
+          const runPart = async (part: Part, around: Take, aroundTx?: EntityManager): Promise<unknown> => {
+            const log: unknown[] = [];
+            // A helper is a nested call that sets no tenant, and so has its caller's.
+            const isHelper = part.kind === 'helper';
+            const work = async (tx?: EntityManager) => {
+              let own = isHelper ? around : part.take;
+              if (!isHelper) await send(own, tx);
+              for (const step of part.steps) {
+                if (step === 'read') log.push(await seen(tx));
+                else if ('tenant' in step) await (isHelper || send((own = step), tx));
+                else {
+                  const parts = [step]
+                    .flat()
+                    .map((each) =>
+                      Array.isArray(step) && each.kind === 'helper' ? { ...each, kind: 'call' } : each,
+                    );
+                  const answers = await Promise.allSettled(parts.map((each) => runPart(each, own, tx)));
+                  log.push(
+                    answers.map((each) => (each.status === 'fulfilled' ? each.value : String(each.reason))),
+                  );
+                  const isDoubtful = ({ kind }: Part) =>
+                    kind === 'call' || (kind === 'transaction' && !standsAlone);
+                  if (isCareful && (parts.some(isDoubtful) || parts.some(({ kind }) => kind === 'helper')))
+                    await send(own, tx);
+                }
+              }
+              log.push(await seen(tx));
+              if (part.fails) await fail();
+            };
+            const alone = () => (isHelper ? work(aroundTx) : outside(() => app.transaction(work)));
+            const inLock = () => (part.kind === 'transaction' ? app.transaction(work) : call(() => work()));
+            await (isLocked ? inLock() : alone()).catch(
+              (error: unknown) => error instanceof RangeError || Promise.reject(error as Error),
+            );
+            return log;
+          };
+          return runPart({ ...program, kind: 'call', fails: false }, program.take);
+        }
+
+        let refused = 0;
+        const isSame = fc.property(partOf(stepOf(2)), fc.boolean(), async (program, isCareful) => {
+          const locked = await run(program, true, isCareful).catch(String);
+          if (!isCareful && /has changed/i.test(String(locked))) refused += 1;
+          else expect(locked).toEqual(await run(program, false, isCareful));
+        });
+        await fc.assert(isSame, {
+          seed: Number(process.env['SEED'] ?? 1),
+          numRuns: Number(process.env['RUNS'] ?? 20),
+          includeErrorInReport: true,
+          endOnFailure: true,
+        });
+        expect(refused).toBeGreaterThan(0);
       });
-      await fc.assert(isSame, {
-        seed: Number(process.env['SEED'] ?? 1),
-        numRuns: Number(process.env['RUNS'] ?? 20),
-        includeErrorInReport: true,
-        endOnFailure: true,
-      });
-      expect(refused).toBeGreaterThan(0);
-    });
 
     it('fails the call after a nested call has left another one, even if that is caught', async () => {
       await expect(asA(() => nestedB().then(() => seen().catch(String)))).rejects.toThrow(

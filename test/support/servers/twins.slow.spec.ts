@@ -1,4 +1,4 @@
-import { dealtTo } from './twins';
+import { dealtTo, shareOf } from './twins';
 
 const SETUPS = ['TypeORM', 'Prisma', 'Drizzle', 'Knex'];
 
@@ -13,6 +13,14 @@ afterEach(() => jest.restoreAllMocks());
 
 it('runs each set-up on PostgreSQL and on one twin, with SHORT_MATRIX', () => {
   expect(dealWith('true')).toEqual([SETUPS, ['TypeORM', 'Prisma', 'Knex'], ['TypeORM', 'Drizzle']]);
+});
+
+it.each([
+  ['true', [['TypeORM', 'Knex'], ['Prisma'], ['Drizzle']]],
+  ['', [SETUPS, SETUPS, SETUPS]],
+])('shares cases among groups, with SHORT_MATRIX=%s', (SHORT_MATRIX, shares) => {
+  jest.replaceProperty(process, 'env', { ...process.env, SHORT_MATRIX });
+  expect([0, 1, 2].map((group) => shareOf(SETUPS, group, 3))).toEqual(shares);
 });
 
 it('runs the whole matrix without it', () => {

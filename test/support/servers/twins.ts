@@ -28,3 +28,12 @@ export function dealtTo<Setup>(
     (setup) => isOnBoth(setup) || runsCaseOf(database, dealt.indexOf(setup) % 2 === 0 ? 'MariaDB' : 'MySQL'),
   );
 }
+
+/**
+ * The cases that one of several groups runs. The short matrix deals the cases to the groups in turn, so each case runs in one group.
+ *
+ * @param group - the group's position, from 0 to `groups - 1`
+ */
+export function shareOf<Case>(cases: readonly Case[], group: number, groups: number): readonly Case[] {
+  return cases.filter((_case, index) => !isShortMatrix() || index % groups === group);
+}
