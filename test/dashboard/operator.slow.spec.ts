@@ -314,7 +314,10 @@ describe('the page with redisLock', () => {
 
   it('does not call a key unused that the history has dropped', async () => {
     const app = await live.start();
+    // The history would keep a key whose call has had to wait, so no time may pass, even on a busy machine.
+    const clock = jest.spyOn(performance, 'now').mockReturnValue(performance.now());
     for (let id = 1; id <= 300; id += 1) await app.get(LockService).run(`import:${id}`, nothing);
+    clock.mockRestore();
     for (const address of ['#find=import:44', '#find=import:4', '#lock=import:4']) {
       await live.page.goto('about:blank');
       await live.open(app, address);
