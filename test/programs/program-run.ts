@@ -74,20 +74,24 @@ function usesHandle({ application: { setup }, manager }: Place): boolean {
   );
 }
 
+function isInEndedTransactionWithoutLock({ around }: Place): boolean {
+  return around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock);
+}
+
 /** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
-function isLateForClient(error: unknown, { around }: Place): boolean {
+function isLateForClient(error: unknown, place: Place): boolean {
   return (
     /Transaction (is |query )?already|after the transaction has ended/.test(String(error)) &&
-    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock)
+    isInEndedTransactionWithoutLock(place)
   );
 }
 
 /** Prisma 8 commits such a query if it is already on its way, and still rejects it. Under a lock, the commit waits for the query. */
-function isSentLate(error: unknown, { around }: Place): boolean {
+function isSentLate(error: unknown, place: Place): boolean {
   return (
     String(error).includes('may have been sent') &&
-    around.some(({ isOwnTransaction, hasEnded, hasLock }) => isOwnTransaction && hasEnded && !hasLock) &&
-    !around.some(({ kind }) => kind.endsWith('call'))
+    isInEndedTransactionWithoutLock(place) &&
+    !place.around.some(({ kind }) => kind.endsWith('call'))
   );
 }
 

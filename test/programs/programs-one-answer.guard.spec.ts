@@ -2,7 +2,7 @@
 import type { LockDefaults } from 'nestjs-distributed-lock';
 import { startPostgres } from '../support/servers/postgres-server';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
-import { dealtTo, isShortMatrix } from '../support/servers/twins';
+import { dealtTo, isShortMatrix, shareOf } from '../support/servers/twins';
 import { DATABASES, describeOnDatabases } from '../support/typeorm/lock-bench';
 import { numRuns, seed } from './generated-programs';
 import { compare } from './one-answer/compare';
@@ -84,10 +84,9 @@ describeOnDatabases(
             seed: seed * 100 + position,
           };
           // The short matrix deals the set-ups to the tenancies. Only TypeORM has rules of its own.
-          const isDealt = ({ client, way }: Setup, index: number) =>
-            !isShortMatrix() ||
-            (client === 'TypeORM' && way !== 'with its layer') ||
-            index % TENANCIES.length === position;
+          const share = shareOf(setups, position, TENANCIES.length);
+          const isDealt = (setup: Setup) =>
+            share.includes(setup) || (setup.client === 'TypeORM' && setup.way !== 'with its layer');
           return withApplications(setups.filter(isDealt), invoices, (all) =>
             compare(tenantsOf(tenancy), all, (each, program) => invoices.run(each, program), runs),
           );
