@@ -1,5 +1,5 @@
 /** What only Prisma 8 has. The suites of all clients, such as `test/contract/transactions`, have the rest. */
-import { setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
 import type { SqlMiddleware } from '@prisma/orm-postgres/family-runtime';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
@@ -453,14 +453,15 @@ describe("the application's wrapper of db.transaction()", () => {
   });
 
   it('waits for the locked method if its deadline passes inside a transaction with a lock', async () => {
-    const isLate = gate();
+    const [isLate, hasGivenUp] = [gate(), gate()];
     const deadline: Wrap = (begin, work) =>
-      begin((tx) => Promise.race([work(tx), isLate.passed.then(fails)]));
+      begin((tx) => Promise.race([work(tx), isLate.passed.then(fails)]).finally(hasGivenUp.open));
     const { db, locked } = await start(wrapped(connect(), deadline));
     let late: unknown;
     const work = async () => {
       await sell(db, 1).then(isLate.open);
-      await sleep(100);
+      // Prisma asks for the rollback in the same turn of the event loop.
+      await hasGivenUp.passed.then(() => nextTurn());
       late = await caught(sell(db, 2));
     };
     expect([await caught(locked(work)), late, await idsOf('Sale')]).toEqual(['declined', 'fine', []]);
