@@ -39,7 +39,7 @@ class Report {
   // On a busy machine, the run's own lock may need a second try.
   @ExclusiveJob('report', { waitTime: 60_000 })
   async write(): Promise<void> {
-    tell('runs', Date.now() - (Date.now() % 3_600_000));
+    tell('runs', Math.floor(Date.now() / 3_600_000) * 3_600_000);
   }
 }
 
