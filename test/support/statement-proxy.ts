@@ -7,7 +7,14 @@ import { type AddressInfo, connect, createServer, type Socket } from 'node:net';
  */
 export type Mishap = 'lose the reply' | 'fall silent' | 'delay';
 
-/** A proxy for a database without TLS, which records statements and causes mishaps to chosen ones. */
+/** Every statement that posts a notice names its row. On MariaDB, a message with only COMMIT follows it. */
+const NOTICE = "'notice";
+const ONLY_COMMIT = /^.{5}COMMIT$/s;
+
+/**
+ * A proxy for a database without TLS, which records statements and causes mishaps to chosen ones. It ignores the statements of notices,
+ * because a timer sends those at any moment, and they would take a mishap that is meant for the test's call.
+ */
 export class StatementProxy {
   /** What clients have sent, as text. */
   readonly sent: string[] = [];
@@ -54,6 +61,7 @@ export class StatementProxy {
   private serve(near: Socket): void {
     const far = connect(Number(this.target.port), this.target.hostname);
     let mishap: Mishap | undefined;
+    let isNotice = false;
     this.opened += 1;
     for (const socket of [near, far]) this.sockets.add(socket.setNoDelay().on('error', () => undefined));
     near.on('close', () => mishap === 'delay' || far.destroy());
@@ -63,6 +71,8 @@ export class StatementProxy {
       if (mishap !== undefined) return;
       const { plan } = this;
       const text = chunk.toString('latin1');
+      isNotice = text.includes(NOTICE) || (isNotice && ONLY_COMMIT.test(text));
+      if (isNotice) return void far.write(chunk);
       this.sent.push(text);
       if (plan !== undefined && plan.times > 0 && plan.pattern.test(text)) {
         plan.times -= 1;
