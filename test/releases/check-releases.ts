@@ -68,7 +68,7 @@ async function main(): Promise<void> {
   const redis = await Promise.all([1, 2, 3].map(async () => (await started(startRedis())).url));
   const stored = await checkStoredData(databases, redis);
   if (record === true && counts.failed === 0) await writeRecording(stored);
-  await checkRefusals();
+  await checkOneProcess();
   await checkSideBySide(databases, redis);
   console.log(`${counts.passed} passed, ${counts.failed} failed`);
 }
@@ -115,18 +115,23 @@ async function writeRecording(stored: Partial<StoredData>): Promise<void> {
   writeFileSync(file, `${JSON.stringify(stored, undefined, 2)}\n`);
 }
 
-/** Two releases in one process would miss each other's transactions. */
-async function checkRefusals(): Promise<void> {
+/**
+ * Two releases in one process would miss each other's transactions, so the second refuses to load. Until the library changes after a
+ * release, the working tree is only a copy of that release, and must load.
+ */
+async function checkOneProcess(): Promise<void> {
+  const [verb, output] =
+    current.code() === release.code() ? ['loads', /^$/] : ['refuses to load', /another release.*npm ls/];
   const loading = ({ project }: InstalledRelease, entry = ''): string =>
     `require('node:module').createRequire(${JSON.stringify(`${project}/`)})('nestjs-distributed-lock${entry}');`;
   for (const [title, first, second] of [
-    [`the working tree refuses to load after ${LAST_RELEASE}`, release, current],
-    [`${LAST_RELEASE} refuses to load after the working tree`, current, release],
+    [`the working tree ${verb} after ${LAST_RELEASE}`, release, current],
+    [`${LAST_RELEASE} ${verb} after the working tree`, current, release],
   ] as const) {
     await check(title, async () => {
       for (const entry of ['', '/typeorm', '/redis', '/prisma', '/testing']) {
         const code = `${loading(first)} try { ${loading(second, entry)} } catch (error) { console.log(error.message); }`;
-        assert.match(await first.node(['--eval', code]), /another release.*npm ls/);
+        assert.match(await first.node(['--eval', code]), output);
       }
     });
   }

@@ -1,6 +1,6 @@
 import { type ChildProcess, fork } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
+import { globSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { ModuleKind, ScriptTarget, transpile } from 'typescript';
 import { ROOT } from '../package/packed-library';
@@ -59,6 +59,15 @@ export class InstalledRelease {
   /** Kills its processes, so that what they hold stays in the store. */
   async kill(): Promise<void> {
     await Promise.all(this.processes.splice(0).map((started) => started.kill()));
+  }
+
+  /** Returns the JavaScript of the installed package as one text. */
+  code(): string {
+    const files = globSync('node_modules/nestjs-distributed-lock/dist/**/*.js', { cwd: this.project });
+    return files
+      .sort()
+      .map((file) => readFileSync(join(this.project, file), 'utf8'))
+      .join('');
   }
 
   /** Runs Node in the project, and resolves to what it printed. */
