@@ -9,7 +9,7 @@ import { errorText } from '../../core/diagnostics/error-summary.js';
 import { jobRowOf, jobRowOfLock, latestRunOf } from './job-rows.js';
 import type { LockView, TemplateStats } from './model/lock-view.js';
 import type { Hold, JobRow } from './model/dashboard.types.js';
-import type { ClusterSnapshot } from './cluster-snapshot.js';
+import type { ClusterSnapshot } from './snapshot/cluster-snapshot.js';
 import { withPid } from './model/formatting.js';
 
 /** A scheduled `@ExclusiveJob`: its status record from the store, or, if there is no record, what this application knows about it. */

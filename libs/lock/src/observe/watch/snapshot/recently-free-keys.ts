@@ -1,5 +1,5 @@
-import { HELD_AT_LEAST, type LockState } from '../../contracts/lock-strategy.js';
-import { MIN_STUCK_MS } from './model/trouble-ranking.js';
+import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
+import { MIN_STUCK_MS } from '../model/trouble-ranking.js';
 
 /** How many keys are looked up in the store as one group. */
 const GROUP_SIZE = 100;

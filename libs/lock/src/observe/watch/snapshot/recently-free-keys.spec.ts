@@ -1,6 +1,6 @@
-import { ContendedKey } from '../../core/diagnostics/call-history.js';
-import type { LockEvent } from '../../contracts/lock-events.js';
-import type { LockState } from '../../contracts/lock-strategy.js';
+import { ContendedKey } from '../../../core/diagnostics/call-history.js';
+import type { LockEvent } from '../../../contracts/lock-events.js';
+import type { LockState } from '../../../contracts/lock-strategy.js';
 import { RecentlyFreeKeys } from './recently-free-keys.js';
 
 it('clears only the keys that are free or newly held, without waiters', async () => {
