@@ -81,8 +81,9 @@ function isInEndedTransactionWithoutLock({ around }: Place): boolean {
 /** After the commit of a transaction without a lock, its client refuses un-awaited queries, as it does without the library. */
 function isLateForClient(error: unknown, place: Place): boolean {
   return (
-    /Transaction (is |query )?already|after the transaction has ended/.test(String(error)) &&
-    isInEndedTransactionWithoutLock(place)
+    /Transaction (is |query )?already|(after the|UNSAFE_TRANSACTION: The) transaction has ended/.test(
+      String(error),
+    ) && isInEndedTransactionWithoutLock(place)
   );
 }
 
@@ -130,6 +131,19 @@ interface Write {
   mayStay?: boolean;
   /** Whether the library promises nothing about it. */
   isUnchecked?: boolean;
+}
+
+/**
+ * A query runner's transaction has a connection of its own. The library rejects its write to a table that a locked call has changed in a
+ * transaction around it, because the write could wait for that transaction for ever.
+ */
+function isBesideLockedWrite(error: unknown, { around, bound }: Place, writes: readonly Write[]): boolean {
+  if (!String(error).includes('it belongs to a second transaction') || bound[0]?.kind !== 'runner')
+    return false;
+  const outer = around.slice(0, around.indexOf(bound[0]));
+  return writes.some(
+    ({ place }) => outer.includes(place.bound[0]) && place.around.some(({ kind }) => kind.endsWith('call')),
+  );
 }
 
 class Thrown extends Error {}
@@ -194,7 +208,8 @@ export class ProgramRun {
         /Deadlock found|a transaction around this one/.test(text) ||
         isConflict ||
         isLateForClient(error, place) ||
-        isSentLate(error, place)
+        isSentLate(error, place) ||
+        isBesideLockedWrite(error, place, this.writes)
       )
         place.request.hasThrown = true;
       else if (
