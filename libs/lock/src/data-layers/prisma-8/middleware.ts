@@ -14,7 +14,7 @@
 import { wrapMethod } from '../../utils/wrap-method.js';
 import { linkOf } from '../shared/injected-client-layer.js';
 import type { Handle } from './handle.js';
-import type { Activity, RuntimeTransaction } from './private-members.js';
+import { refusalOfRoute, type Activity, type RuntimeTransaction } from './private-members.js';
 import type { WatchedClient } from './watch.js';
 
 type Work = (tx: unknown) => Promise<unknown>;
@@ -45,16 +45,22 @@ export function patchActivities(client: WatchedClient, source: MiddlewareSource)
     runtime,
     'ea_startActivityOnRoute',
     (start, [route, activity, parent]: [Route, object, Activity?]) => {
-      if (route.scope !== 'runtime' || source.joined() === undefined) return start(route, activity, parent);
+      const handle = source.joined();
+      const refusal = handle && refusalOfRoute(route);
+      if (handle !== undefined && refusal !== undefined) {
+        linkOf(handle).transaction.fail(refusal);
+        return Promise.reject(refusal);
+      }
+      if (handle === undefined || route.scope !== 'runtime') return start(route, activity, parent);
       const transaction: Route['transaction'] = (call, work, options) =>
         source.runImplicit((inside) => route.transaction(call, inside, options), work);
       return start({ ...route, transaction }, activity, parent ?? joinedActivity());
     },
   );
-  wrapMethod(runtime, 'connection', (connect, [options]: [object?]) =>
+  wrapMethod(runtime, 'connection', (connect, given: [object?]) =>
     client.openings.request(async (opening) => {
-      if (opening === undefined) return connect(options);
-      const connection = (await connect({ activityParent: opening.parent, ...options })) as object;
+      if (opening === undefined) return connect(...given);
+      const connection = (await connect({ activityParent: opening.parent, ...given[0] })) as object;
       wrapMethod(
         connection,
         'transaction',

@@ -42,9 +42,14 @@ export class Openings {
     return opening?.hasConnection || opening?.isOver ? undefined : opening;
   }
 
-  async run<T>(opening: Call, begin: Begin, callback: (tx: Tx) => PromiseLike<T>): Promise<T> {
+  run<T>(opening: Call, begin: Begin, callback: (tx: Tx) => PromiseLike<T>): Promise<T> {
+    return this.provide(opening, () => begin((tx) => this.context.run(undefined, callback, tx)));
+  }
+
+  /** Runs work, which gets its connections from `opening`. */
+  async provide<T>(opening: Call, work: () => Promise<T>): Promise<T> {
     try {
-      return await this.context.run(opening, () => begin((tx) => this.context.run(undefined, callback, tx)));
+      return await this.context.run(opening, work);
     } finally {
       opening.isOver = true;
     }

@@ -4,12 +4,12 @@
  *     db.orm, db.query(), tx ──► Prisma's runtime ──► Handle ──► the gate ──► Prisma's driver
  *
  * Prisma itself begins and ends each transaction, so its options and its middleware apply as usual. The layer only chooses the connection
- * (`connections.ts`). `watch.ts` has the patches of the client and its driver, and `middleware.ts` those of the runtime.
+ * (`connections.ts`). `watch.ts` and `unknown-methods.ts` have the patches of the client and its driver, and `middleware.ts` those of the
+ * runtime.
  */
 import type { QueryGate } from '../../contracts/data-layer.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { PLAIN_WORDING } from '../../transactions/state/transaction-source.js';
-import { missingMembersText } from '../../utils/private-members.js';
 import { InjectedLayer, linkOf } from '../shared/injected-client-layer.js';
 import { adopt, failLate } from './callbacks.js';
 import { connectionOfSavepoint, type PooledTransaction } from './connections.js';
@@ -18,7 +18,8 @@ import type { Handle } from './handle.js';
 import { activityAround, inActivity, patchActivities } from './middleware.js';
 import type { Begin, Opening } from './opening.js';
 import { PooledOpening } from './pooled-opening.js';
-import { missingTransactionMembers, type Client, type Options, type Tx } from './private-members.js';
+import { refusalOfTransaction, type Client, type Options, type Tx } from './private-members.js';
+import { refuseUnknownMethods } from './unknown-methods.js';
 import type { WatchedClient } from './watch.js';
 
 type Callback = (tx: Tx) => PromiseLike<unknown>;
@@ -41,6 +42,10 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
       },
       runTransaction: (native, callback, options) => this.runTransaction(native, callback, options),
     };
+    refuseUnknownMethods(client.root.runtime().driver, () => {
+      const handle = this.joined();
+      return handle && linkOf(handle).transaction;
+    });
     patchActivities(client, {
       joined: () => this.joined(),
       runImplicit: (begin, work) => {
@@ -203,15 +208,8 @@ export class Prisma8Layer extends InjectedLayer<Handle> {
 
 /** Gives a handle what Prisma's runtime has made for its transaction. */
 function attach(handle: Handle, { ofRuntime = refuseReplacedMethod() }: Opening, tx: Tx): Handle {
-  const missing = missingTransactionMembers(ofRuntime);
-  if (missing.length > 0)
-    throw new LockConfigurationError(
-      missingMembersText(
-        'Prisma',
-        missing,
-        "So prismaTransactions() can't make its queries join a transaction.",
-      ),
-    );
+  const refusal = refusalOfTransaction(ofRuntime);
+  if (refusal !== undefined) throw refusal;
   return Object.assign(handle, { tx, ofRuntime, activity: ofRuntime.stack.top.activity });
 }
 

@@ -4,8 +4,9 @@
  * A **client** (`db`) sends all its work through one **runtime**, which runs the middleware and passes SQL to one **driver**. The driver's
  * interface is public, because each database implements it. The runtime's members are not, so the startup checks that they exist.
  */
+import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { SqlFamily } from '../../sql/sql-text-analysis.js';
-import { missingMembers } from '../../utils/private-members.js';
+import { missingMembers, missingMembersText } from '../../utils/private-members.js';
 import { unbound } from '../../utils/provider-proxies.js';
 import { processGlobal } from '../../utils/process-global.js';
 
@@ -95,10 +96,12 @@ const roots = processGlobal('prisma-8-roots', () => new WeakMap<object, Client>(
  */
 export function rootOf(value: unknown): Client | undefined {
   const client = Object(value) as Client;
-  const isClient = ['transaction', 'orm', 'stack', 'contract'].every((name) => name in client);
-  return isClient && typeof client.contract.target === 'string'
-    ? roots.getOrInsert(unbound(client, 'stack'), client)
-    : undefined;
+  const hasAll = (...names: string[]): boolean => names.every((name) => name in client);
+  if (!hasAll('transaction', 'orm', 'contract') || typeof client.contract?.target !== 'string')
+    return undefined;
+  if (hasAll('stack')) return roots.getOrInsert(unbound(client, 'stack'), client);
+  // A client whose `stack` was renamed is known by its public members, so that the startup can name what is missing.
+  return hasAll('runtime', 'connect', 'context') ? client : undefined;
 }
 
 /** The kind of database of a client. Undefined for a database whose SQL the library doesn't know, such as SQLite. */
@@ -106,16 +109,42 @@ export function familyOf({ contract }: Client): SqlFamily | undefined {
   return contract.target === 'postgres' ? 'postgres' : undefined;
 }
 
-/** Lists the members of the runtime that the data layer needs, and that the installed version of Prisma lacks. */
-export function missingRuntimeMembers(client: Client): readonly string[] {
-  const members = ['driver.acquireConnection', 'connection', 'parentOf', 'ea_startActivityOnRoute'];
-  return missingMembers(
-    client,
-    members.map((member) => `runtime().${member}`),
-  );
+const DRIVER_MEMBERS = ['driver.query', 'driver.execute', 'driver.acquireConnection'];
+
+/** Lists the members of the driver that the library patches, and that the installed version of Prisma lacks. */
+export function missingDriverMembers(runtime: Runtime): readonly string[] {
+  return missingMembers(runtime, DRIVER_MEMBERS);
 }
 
-/** Does the same for a transaction of the runtime, which can't be checked before it has begun. */
-export function missingTransactionMembers(transaction: unknown): readonly string[] {
-  return missingMembers(transaction, ['execute', 'runtime.startTransactionActivity', 'stack.top.activity']);
+/** Does the same for all members of the client and its runtime that the data layer needs. */
+export function missingRuntimeMembers(client: Client): readonly string[] {
+  const members = [...DRIVER_MEMBERS, 'connection', 'parentOf', 'ea_startActivityOnRoute'];
+  return missingMembers(client, ['stack', ...members.map((member) => `runtime().${member}`)]);
+}
+
+const TRANSACTION_MEMBERS = [
+  'execute',
+  'runtime.startTransactionActivity',
+  ...['activity', 'ctx', 'acceptsChildren', 'adopt', 'end'].map((member) => `stack.top.activity.${member}`),
+];
+
+/** Returns an error if a transaction of the runtime lacks a member. That can't be checked before the transaction has begun. */
+export function refusalOfTransaction(transaction: unknown): Error | undefined {
+  return refusalOf(missingMembers(transaction, TRANSACTION_MEMBERS));
+}
+
+/** Does the same for the route of a model call. */
+export function refusalOfRoute(route: unknown): Error | undefined {
+  return refusalOf(missingMembers({ route }, ['route.scope', 'route.transaction']));
+}
+
+function refusalOf(missing: readonly string[]): Error | undefined {
+  if (missing.length === 0) return undefined;
+  return new LockConfigurationError(
+    missingMembersText(
+      'Prisma',
+      missing,
+      "So prismaTransactions() can't make its queries join a transaction.",
+    ),
+  );
 }
