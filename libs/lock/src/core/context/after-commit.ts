@@ -19,7 +19,7 @@ import { afterUnlockedCalls } from './unlocked-test-calls.js';
  * In a locked call without a transaction, the work runs once that call succeeds. With neither a lock nor a transaction, it runs at once.
  *
  * The work runs with no lock and no transaction, as in {@link outsideLocks}. The call doesn't wait for it, and its error is logged. A
- * shutdown waits up to three seconds for work that the application's locked calls have registered.
+ * shutdown waits up to `shutdownTimeout` for work that the application's locked calls have registered.
  *
  * @example
  * ```ts

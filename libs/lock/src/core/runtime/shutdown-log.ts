@@ -49,8 +49,8 @@ export function abandonFollowUps(followUps: FollowUps): void {
   );
   warnOfFollowUps(
     followUps.abandon(),
-    "Make the work shorter. If the work must happen, store it as a row in the method's transaction, and let a job do " +
-      'it: see docs/guides/outbox.md.',
+    'Make the work shorter, or raise shutdownTimeout in LockModule.forRoot(). If the work must happen, store it as a row in the ' +
+      "method's transaction, and let a job do it: see docs/guides/outbox.md.",
   );
 }
 

@@ -67,7 +67,16 @@ describe('the shutdown', () => {
     await over;
   });
 
-  it('waits for afterCommit() three seconds in all, not per phase', async () => {
+  it('lets the work of afterCommit() run for as long as shutdownTimeout', async () => {
+    let isSent = false;
+    const call = { keys: ['order:1'], label: 'Test.run', options: {} };
+    await runtime.executor.run(call, () => afterCommit(() => pause(3_300).then(() => (isSent = true))));
+    await runtime.shutdown.advanceTo('closing');
+    expect(isSent).toBe(true);
+  });
+
+  it('waits for afterCommit() one shutdownTimeout in all, not one per phase', async () => {
+    build(3_000);
     const call = { keys: ['order:1'], label: 'Test.run', options: {} };
     const order = () => runtime.executor.run(call, () => afterCommit(() => new Promise(() => undefined)));
     await order();

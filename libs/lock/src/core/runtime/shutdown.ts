@@ -17,7 +17,7 @@
  * The steps count their waits on one clock, `waited`, which stands still while Nest or the application works. So the steps' time limits
  * don't add up, even if a store hangs. The longest shutdown is an event's wait and that event's run, and then a second each for late
  * calls, the records of jobs and the stores. That is 1.5 × `shutdownTimeout` + 3 s, if `shutdownTimeout` is at least 2 s. Follow-ups get
- * only the time that events and late calls have left over.
+ * `shutdownTimeout`, as far as holders, events and late calls have left that time over.
  */
 import { setMaxListeners } from 'node:events';
 import { setTimeout as timer } from 'node:timers/promises';
@@ -47,7 +47,8 @@ type Phase = (typeof PHASES)[number];
 /** If no HTTP request is running, Nest closes its message consumers within this time. */
 const CONSUMERS_CLOSE_MS = 250;
 
-const MAX_FOLLOW_UP_WAIT_MS = 3_000;
+/** Follow-ups get `shutdownTimeout`, but at least this long. Tests shorten that option so that a forgotten lock doesn't delay their end. */
+const MIN_FOLLOW_UP_WAIT_MS = 3_000;
 
 const POLL_INTERVAL_MS = 20;
 
@@ -193,7 +194,7 @@ export class Shutdown {
       );
     };
     const latestEnd = eventTime + holderTime + SHUTDOWN_STEP_TIMEOUT_MS;
-    let followUpTime = MAX_FOLLOW_UP_WAIT_MS;
+    let followUpTime = Math.max(MIN_FOLLOW_UP_WAIT_MS, holderTime);
     const hasFollowUps = (): boolean => followUps.due.length > 0;
     // Waits for the last locked calls and `afterCommit()` callbacks. This is a loop, because a callback may start a locked call without
     // awaiting it, and that call may register another callback.

@@ -62,7 +62,7 @@ export interface LockModuleOptions {
   /** The HTTP responses that clients get for lock errors, such as the status for a busy lock. */
   readonly http?: LockHttpOptions;
   /**
-   * How long a shutdown waits for the calls that still hold a lock, in milliseconds.
+   * How long a shutdown waits for the calls that still hold a lock, and then for the work of `afterCommit()`, in milliseconds.
    *
    * @defaultValue 10000
    */
