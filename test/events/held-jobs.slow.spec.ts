@@ -1,7 +1,9 @@
 /** A job of BullMQ or Bull that a transactional call adds after a write. Apart from its start, it must behave as without the library. */
 import { randomUUID } from 'node:crypto';
+import { once } from 'node:events';
 import { setImmediate } from 'node:timers/promises';
 import Bull from 'bull';
+import Bull412 from 'bull412';
 import * as bullmq6 from 'bullmq';
 import * as bullmq5 from 'bullmq5';
 import { getQueueToken } from '@nestjs/bullmq';
@@ -242,6 +244,46 @@ describe.each([
     expect(await waiting(app)).toBe('a');
   });
 
+  it.each<[string, (app: App) => Promise<unknown>]>([
+    ['has added it', ({ queue }) => queue.add('a', {})],
+    ['is still adding it', async ({ queue }) => void queue.add('a', {})],
+    ['has added it in a nested call', ({ queue, sell }) => sell(() => queue.add('a', {}))],
+  ])(
+    'starts a job after the commit, and then closes the queue, if a method that %s closes',
+    async (_, add) => {
+      const app = await start();
+      const before = await app.sell(async () => {
+        await add(app);
+        await app.queue.close();
+        return waiting(app);
+      });
+      await eventually('the queue closes', () => app.queue.closing !== undefined, 30_000);
+      expect([before, await waiting(app)]).toEqual(['', 'a']);
+    },
+  );
+
+  it('starts the job of a method that closes its queue and throws', async () => {
+    const app = await start();
+    const closeAndFail = () => app.queue.close().then(fail);
+    await expect(app.sell(() => app.queue.add('a', {}).then(closeAndFail))).rejects.toThrow('declined');
+    await eventually('the job waits', async () => (await waiting(app)) === 'a', 30_000);
+  });
+
+  it('closes a queue at once in a method that has added no job', async () => {
+    const { sell, queue } = await start();
+    expect(await sell(() => queue.close().then(() => queue.closing !== undefined))).toBe(true);
+  });
+
+  it('starts a job that is still being added when the caller closes the queue', async () => {
+    const app = await start();
+    await app.sell(async () => (redis.pause(), void app.queue.add('a', {})));
+    const closing = app.queue.close();
+    await setImmediate();
+    redis.resume();
+    await closing;
+    expect(await waiting(app)).toBe('a');
+  });
+
   it('keeps the backoff of a job that has failed before the commit', async () => {
     const app = await start();
     app.work(fail);
@@ -320,10 +362,13 @@ describe("with BullMQ's back end for PostgreSQL", () => {
   });
 });
 
-describe('with Bull', () => {
+describe.each([
+  ['4', Bull],
+  ['4.12.2', Bull412 as unknown as typeof Bull],
+])('with Bull %s', (_version, Queue) => {
   async function start(options: Bull.QueueOptions = {}) {
     const address = { redis: { host: redis.host, port: redis.port }, prefix: randomUUID() };
-    const [queue, other] = [new Bull('mails', { ...address, ...options }), new Bull('mails', address)];
+    const [queue, other] = [new Queue('mails', { ...address, ...options }), new Queue('mails', address)];
     opened.push(queue, other);
     const providers = [
       { provide: getQueueToken('mails'), useValue: queue },
@@ -359,6 +404,34 @@ describe('with Bull', () => {
       await queue.add(9, { lifo: true });
     });
     expect(await waiting()).toBe('9,1,2,3');
+  });
+
+  it('keeps the priorities of jobs', async () => {
+    const { queue, sell, waiting } = await start();
+    await sell(() => queue.addBulk([3, 1, 2].map((data) => ({ data, opts: { priority: data } }))));
+    expect(await waiting()).toBe('1,2,3');
+  });
+
+  it('keeps a job in its place in an empty queue that is paused', async () => {
+    const { queue, other, sell, waiting } = await start();
+    await queue.pause();
+    await sell(() => queue.add(1));
+    await other.add(2);
+    expect(await other.getJobCounts()).toMatchObject({ paused: 2, waiting: 0, delayed: 0 });
+    await queue.resume();
+    expect(await waiting()).toBe('1,2');
+  });
+
+  it('starts a job after the commit if the method closes its queue', async () => {
+    const { queue, sell, waiting } = await start();
+    const closed = once(queue, 'close');
+    const before = await sell(async () => {
+      await queue.add(1);
+      await queue.close();
+      return waiting();
+    });
+    await closed;
+    expect([before, await waiting()]).toEqual(['', '1']);
   });
 
   it("keeps the queue's default delay", async () => {

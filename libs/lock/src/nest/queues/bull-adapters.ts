@@ -79,6 +79,39 @@ function isPlainJob({ delay, repeat, debounce, deduplication = debounce }: JobOp
   return !delay && !repeat && isPlain;
 }
 
+/** The members of a queue of Bull before 4.13 with which Bull ends the delays that are over. */
+interface OldBullQueue extends Queue {
+  readonly token: string;
+  toKey(name: string): string;
+  readonly client: {
+    zadd(key: string, mode: 'XX', score: number, id: string): Promise<unknown>;
+    updateDelaySet(keysAndArgs: readonly (string | number)[]): Promise<unknown>;
+  };
+}
+
+/** Bull shows no version, but has had `getCountsPerPriority` since 4.13. */
+function isOldBull(queue: Queue): queue is OldBullQueue {
+  return packageOf(queue) === BULL && !('getCountsPerPriority' in queue);
+}
+
+/**
+ * Moves a delayed job into its queue.
+ *
+ * Up to Bull 4.12.3, `promote()` takes a paused queue without jobs for a running one. The job then runs during the pause, or `resume()`
+ * overwrites it. The script that ends a delay has no such fault. So an old Bull's job is made due at the time 0, and that script runs for
+ * this time, which moves no other job.
+ */
+export function endDelay(queue: Queue, job: Job): Promise<unknown> {
+  if (!isOldBull(queue)) return job.promote();
+  const keys = ['delayed', 'active', 'wait', 'priority', 'paused', 'meta-paused'].map((name) =>
+    queue.toKey(name),
+  );
+  return Promise.all([
+    queue.client.zadd(keys[0], 'XX', 0, job.id),
+    queue.client.updateDelaySet([...keys, queue.toKey(''), 0, queue.token]),
+  ]);
+}
+
 export function goesToFront({ lifo, priority }: JobOptions): boolean {
   return Boolean(lifo) && !priority;
 }

@@ -3,7 +3,14 @@
  * enter their queue in the order in which they were added.
  */
 import { withTimeout } from '../../utils/with-timeout.js';
-import { goesToFront, keepsOrderOfCommands, mayBeDuplicate, type Job, type Queue } from './bull-adapters.js';
+import {
+  endDelay,
+  goesToFront,
+  keepsOrderOfCommands,
+  mayBeDuplicate,
+  type Job,
+  type Queue,
+} from './bull-adapters.js';
 
 /**
  * The delay that the library gives to a job which is added inside a locked call's transaction, so that no worker takes the job before the
@@ -53,7 +60,7 @@ export class JobStarter {
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));
     const sending = Promise.all([checking, this.lastTurn]).then(([areStored]) =>
-      jobs.filter((_, index) => areStored[index]).map(promote),
+      jobs.filter((_, index) => areStored[index]).map((job) => promote(this.queue, job)),
     );
     this.lastTurn = sending;
     await Promise.all(await sending);
@@ -61,7 +68,7 @@ export class JobStarter {
 
   private startInTurn(jobs: readonly Job[]): Promise<unknown> {
     const startOne = async (job: Job): Promise<void> => {
-      if (await this.isStored(job)) await promote(job);
+      if (await this.isStored(job)) await promote(this.queue, job);
     };
     return (this.lastTurn = this.lastTurn.then(async () => {
       for (const job of jobs) await withTimeout(MAX_PROMOTION_MS, startOne(job));
@@ -83,12 +90,12 @@ export class JobStarter {
   }
 }
 
-async function promote(job: Job): Promise<void> {
+async function promote(queue: Queue, job: Job): Promise<void> {
   // Don't promote a job after the library's delay is over. The job may have run and failed by now, and be delayed again for a retry. That
   // backoff must not be cut short.
   if (Date.now() - job.timestamp >= HOLD_DELAY_MS) return;
   try {
-    await job.promote();
+    await endDelay(queue, job);
     if (goesToFront(job.opts)) await job.changePriority?.({ priority: 0, lifo: true });
   } catch {
     // The job has been removed, or the queue's server is down. Ignore the error, because a job that still exists starts when its delay

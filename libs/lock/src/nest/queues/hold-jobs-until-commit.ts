@@ -10,6 +10,7 @@
  */
 import type { ModulesContainer } from '@nestjs/core';
 import { withTimeout } from '../../utils/with-timeout.js';
+import { Logger } from '../../utils/logger.js';
 import { attempt } from '../../utils/provider-proxies.js';
 import { isFirstPatch } from '../../utils/wrap-method.js';
 import { levelsAround, type Transaction } from '../../transactions/state/transaction.js';
@@ -56,6 +57,8 @@ export function holdJobsOfQueues(modules: ModulesContainer): void {
 /** Wraps the methods of one queue, so that the queue holds back the jobs that are added inside a locked call's transaction. */
 class JobHolder {
   private readonly starter: JobStarter;
+  /** The running calls of `add()` and `addBulk()` that may hold their jobs, each with its transaction. */
+  private readonly adding = new Map<Promise<unknown>, Transaction>();
 
   constructor(
     private readonly queue: Queue,
@@ -96,12 +99,28 @@ class JobHolder {
       for (const each of transactions) queueReaders.add(each);
       return startHeld(transactions);
     });
-    // Let `close()` wait for the jobs that are being promoted. A script that has added thousands of jobs may close its application before
-    // all of them have left their delay.
-    waitBefore(queue, ['close'], () => {
-      const finishing = this.starter.pendingStarts();
-      return finishing && withTimeout(MAX_CLOSE_WAIT_MS, finishing);
+    wrapUnlessSpied(queue, 'close', (close, args) => {
+      const transaction = transactionsOfCalls().findLast((each) => isPending(each) && this.hasJobsIn(each));
+      const closeLast = (): unknown => this.afterStarts(() => close(...args));
+      if (transaction === undefined) return closeLast();
+      closeAfter(transaction, closeLast);
+      return Promise.resolve();
     });
+  }
+
+  private hasJobsIn(transaction: Transaction): boolean {
+    const starters = heldJobs.get(transaction)?.values() ?? [];
+    return [...this.adding.values()].includes(transaction) || [...starters].includes(this.starter);
+  }
+
+  /**
+   * Calls `close` once the jobs that are being added or promoted are in the queue. A script that has added thousands of jobs may close its
+   * application before all of them have left their delay.
+   */
+  private afterStarts(close: () => unknown): unknown {
+    if (this.adding.size === 0 && this.starter.pendingStarts() === undefined) return close();
+    const starting = Promise.allSettled(this.adding.keys()).then(() => this.starter.pendingStarts());
+    return withTimeout(MAX_CLOSE_WAIT_MS, starting).then(close);
   }
 
   private optionsToSend(given: JobOptions | undefined, transaction?: Transaction): JobOptions | undefined {
@@ -116,10 +135,12 @@ class JobHolder {
   /** @param adding - what `add()` or `addBulk()` has returned. If a test spies on the method, this may be any value. */
   private holdAdded(adding: unknown, transaction: Transaction | undefined): unknown {
     if (transaction === undefined) return adding;
-    return Promise.resolve(adding).then(async (added) => {
+    const holding = Promise.resolve(adding).then(async (added) => {
       await this.hold([added].flat().filter(hasHoldDelay), transaction);
       return added;
     });
+    this.adding.set(holding, transaction);
+    return holding.finally(() => this.adding.delete(holding));
   }
 
   private hold(jobs: readonly Job[], transaction: Transaction): Promise<void> | undefined {
@@ -148,6 +169,22 @@ class JobHolder {
       startHeld(transactions, ([job, starter]) => job.id === fetched.id && starter === this.starter),
     );
   }
+}
+
+/**
+ * Closes a queue when a transaction has ended and its held jobs have started. A closed queue could not start them, and they must not start
+ * before the commit. The call waits only briefly for that, because Bull's `close()` waits for the running job, which may be this call.
+ */
+function closeAfter(transaction: Transaction, close: () => unknown): void {
+  transaction.onEnd(() => {
+    void startHeld([transaction]);
+    const closing = Promise.try(close).catch((error: unknown) =>
+      new Logger('DistributedLock').error(
+        `A queue that a locked method has closed failed to close: ${String(error)}`,
+      ),
+    );
+    return withTimeout(MAX_START_WAIT_MS, closing);
+  });
 }
 
 function hasHoldDelay(job: unknown): job is Job {
