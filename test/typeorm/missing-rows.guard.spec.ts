@@ -123,6 +123,39 @@ describeWithTwin('MySQL', 'a key that names no row', (bench, isPostgres) => {
     expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 0 });
   });
 
+  describe('with a constant as the error of notFound', () => {
+    const refusal = new NotFoundException('No such login.');
+    const quantity = async () => (await bench.dataSource.manager.findOneByOrFail(Stock, { id: 1 })).quantity;
+
+    /** Returns a locked method that writes and then goes on with `next`. A row has been missing before. */
+    async function startAfterMiss() {
+      const locks = await start({ stock: { entity: Stock, notFound: () => refusal } });
+      const miss = () => locks.run('stock:2', () => 1);
+      await expect(miss()).rejects.toBe(refusal);
+      const write = () => bench.dataSource.manager.update(Stock, 1, { quantity: 5 });
+      const writeAnd = (next: () => Promise<unknown>) =>
+        locks.run('cart:1', () => write().then(next), { noRollbackFor: [NotFoundException] });
+      return { miss, writeAnd };
+    }
+
+    it('keeps the writes of a method that throws the constant itself', async () => {
+      const { writeAnd } = await startAfterMiss();
+      await expect(writeAnd(() => Promise.reject(refusal))).rejects.toBe(refusal);
+      expect(await quantity()).toBe(5);
+    });
+
+    it.each<[string, (miss: () => Promise<unknown>) => Promise<unknown>]>([
+      ['a nested call', (miss) => miss()],
+      ['a nested transaction', (miss) => bench.dataSource.transaction(miss)],
+      ['outsideLocks()', (miss) => outsideLocks(miss)],
+    ])('undoes the writes of a method that meets a missing row in %s, and logs why', async (_, around) => {
+      const { miss, writeAnd } = await startAfterMiss();
+      await expect(writeAnd(() => around(miss))).rejects.toBe(refusal);
+      expect(await quantity()).toBe(0);
+      expect(printed()).toContain('notFound: () => new NotFoundException()');
+    });
+  });
+
   it('stays a LockKeyError if it has too many or too few values', async () => {
     const locks = await start({ stock: { entity: Stock, notFound } });
     for (const key of ['stock', 'stock:1:reviews'])

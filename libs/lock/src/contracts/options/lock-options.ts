@@ -1,5 +1,4 @@
 /** The options of a lock: their types, their defaults, and the checks of their values. */
-import { processGlobal } from '../../utils/process-global.js';
 import { MAX_TIMER_MS } from '../../utils/with-timeout.js';
 import { LockConfigurationError, LockError, type LockBusyError } from '../lock-error.js';
 import type { OptionNames } from './unknown-option-check.js';
@@ -318,32 +317,6 @@ export function checkCombinations(options: LockOptions | ResolvedLockOptions, wh
         'once a later one has written. Set transaction: false, or make the lock exclusive.',
     );
   }
-}
-
-/** Whether a call commits although its method has thrown this error, because `noRollbackFor` lists the error's class. */
-export function keepsWrites(error: unknown, { noRollbackFor }: Pick<LockOptions, 'noRollbackFor'>): boolean {
-  return noRollbackFor?.some((type) => error instanceof type) === true && !alwaysRollsBack(error);
-}
-
-/**
- * Whether an error rolls a call back even with `noRollbackFor: [Error]`. A `LockError` does, because it comes from a nested call or a
- * rejected query, in the middle of the method's work. So does an error that {@link inPlaceOfLockError} has marked.
- */
-export function alwaysRollsBack(error: unknown): boolean {
-  return error instanceof LockError || replacementErrors.has(error as object);
-}
-
-const replacementErrors = processGlobal('replacement-errors', () => new WeakSet<object>());
-
-/**
- * Marks an application's error so that it always rolls the transaction back, as a `LockError` does.
- *
- * The error comes from the option `notFound` of `typeormLock()`, which replaces the `LockError` for a missing row, for example with a
- * `NotFoundException`. If `noRollbackFor` lists that class, a transfer to a missing account would otherwise commit its debit.
- */
-export function inPlaceOfLockError(error: Error): Error {
-  replacementErrors.add(error);
-  return error;
 }
 
 /** The options that can be defaults of the module. */

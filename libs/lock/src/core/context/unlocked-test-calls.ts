@@ -3,7 +3,8 @@
  * `assertLocked()` and `afterCommit()` treat them as locked calls.
  */
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
-import { keepsWrites, type LockOptions } from '../../contracts/options/lock-options.js';
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { countMisses, keepsWrites } from '../../contracts/options/no-rollback-for.js';
 import { processGlobal } from '../../utils/process-global.js';
 
 /** The locks that a method would hold if the test had not switched locking off. */
@@ -45,6 +46,7 @@ export async function runUnlockedCall<T>(
   method: () => Promise<T> | T,
 ): Promise<T> {
   const call: UnlockedCall = { isTransactional: Boolean(options.transaction), state: 'running', atEnd: [] };
+  const missesBefore = countMisses();
   try {
     const result = await runWithSimulatedLocks(
       { keys, isOver: () => call.state !== 'running', call },
@@ -53,7 +55,7 @@ export async function runUnlockedCall<T>(
     call.state = 'succeeded';
     return result;
   } catch (error) {
-    call.state = keepsWrites(error, options) ? 'succeeded' : 'failed';
+    call.state = keepsWrites(error, options, missesBefore) ? 'succeeded' : 'failed';
     throw error;
   } finally {
     for (const work of call.atEnd.splice(0)) work();

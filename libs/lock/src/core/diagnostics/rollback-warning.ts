@@ -1,10 +1,12 @@
 /**
  * Warns of rollbacks that the developer probably didn't intend. For example, a login counts a wrong password and then throws a 401. The
  * rollback undoes the count, so nobody is ever locked out. No rule can tell that from an intended rollback, so it is only logged, once per
- * method. The same goes for a `noRollbackFor` that has no effect, because another transaction rolled the writes back.
+ * method. The same goes for a `noRollbackFor` that has no effect, because another transaction rolled the writes back, or because
+ * `notFound` has returned the same error.
  */
 import { HttpException } from '@nestjs/common';
-import { alwaysRollsBack } from '../../contracts/options/lock-options.js';
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { isListed, isMiss, isReusedForMisses } from '../../contracts/options/no-rollback-for.js';
 import { Logger } from '../../utils/logger.js';
 import type { CallTransactions } from '../call/transaction-port.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
@@ -28,9 +30,15 @@ const OTHER_ROLLBACKS = {
     'method the same noRollbackFor',
 };
 
+const REUSED_ERROR =
+  'has thrown an error that is listed in noRollbackFor, but its writes were undone: notFound has returned the same object ' +
+  'meanwhile, perhaps for another call. Create a new error each time, as in notFound: () => new NotFoundException()';
+
 /** A locked call whose method has ended. Its `transactions` tell whether the call wrote something, and whether the writes were undone. */
 interface EndedCall {
   readonly label: string;
+  readonly options: Pick<LockOptions, 'noRollbackFor'>;
+  readonly missesBefore: number;
   readonly transactions: CallTransactions;
 }
 
@@ -41,8 +49,9 @@ export class RollbackWarning {
 
   /** Called when a call has failed. Warns if the call wrote something and then threw a 401, 403 or 429. */
   note(call: EndedCall, error: unknown, isBatch: boolean): void {
+    if (isMiss(error, call.missesBefore)) return this.noteMiss(call, error);
     if (!(error instanceof HttpException) || !REFUSALS.includes(error.getStatus())) return;
-    if (!call.transactions.hasWritten || this.seen.has(error) || alwaysRollsBack(error)) return;
+    if (!call.transactions.hasWritten || this.seen.has(error)) return;
     this.seen.add(error);
     this.warn(
       call,
@@ -58,6 +67,12 @@ export class RollbackWarning {
       if (where !== undefined)
         this.warn(call, `has thrown an error that is listed in noRollbackFor, but ${OTHER_ROLLBACKS[where]}`);
     });
+  }
+
+  /** A missing row is meant to roll the call back. But if its error is a constant, the row may have been another call's. */
+  private noteMiss(call: EndedCall, error: unknown): void {
+    if (isReusedForMisses(error) && isListed(error, call.options) && call.transactions.hasWritten)
+      this.warn(call, REUSED_ERROR);
   }
 
   private warn({ label }: EndedCall, what: string): void {

@@ -18,7 +18,8 @@ import { AsyncResource } from 'node:async_hooks';
 import { types } from 'node:util';
 import { StreamableFile, type CallHandler } from '@nestjs/common';
 import { Subscription, type Subscriber, type TeardownLogic } from 'rxjs';
-import { keepsWrites, type LockOptions } from '../../contracts/options/lock-options.js';
+import type { LockOptions } from '../../contracts/options/lock-options.js';
+import { countMisses, keepsWrites } from '../../contracts/options/no-rollback-for.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import {
   lockTransactionAround,
@@ -86,6 +87,7 @@ export function runLocked(
 class HandlerRun {
   readonly results: unknown[] = [];
   readonly isTransactional = lockTransactionAround() !== undefined;
+  private readonly missesBefore = countMisses();
   /** Whether the handler's Observable has not reached its end. */
   private isUnfinished = true;
   private last: { readonly value: unknown } | undefined;
@@ -133,7 +135,7 @@ class HandlerRun {
   }
 
   private fail(error: unknown): void {
-    const rollsBack = this.isTransactional && !keepsWrites(error, this.handler.options);
+    const rollsBack = this.isTransactional && !keepsWrites(error, this.handler.options, this.missesBefore);
     if (rollsBack && this.unsubscribed.aborted && (this.finishTimer ?? this.last) !== undefined)
       warnOfRollback(this.handler.label, error);
     this.reject(error);

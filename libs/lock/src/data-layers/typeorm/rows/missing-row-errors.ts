@@ -7,7 +7,7 @@ import {
   type LockKeyError,
 } from '../../../contracts/lock-error.js';
 import { printable, resourceOf, unescapeSegment } from '../../../contracts/keys/lock-key.js';
-import { inPlaceOfLockError } from '../../../contracts/options/lock-options.js';
+import { noteMiss } from '../../../contracts/options/no-rollback-for.js';
 import { withMissingRow } from '../../../core/call/missing-row-errors.js';
 import { isSameColumn } from './column-values.js';
 import { type KeyColumn, TRANSFORMED_VALUES, uniqueKeysOf } from './key-columns.js';
@@ -32,7 +32,7 @@ export function ownErrorOf({ columns, notFound }: Resource, key: string): Error 
   } catch (thrown) {
     error = thrown;
   }
-  if (error instanceof Error || types.isNativeError(error)) return inPlaceOfLockError(error);
+  if (error instanceof Error || types.isNativeError(error)) return noteMiss(error);
   // `notFound` may be an async function by mistake. Its unhandled rejection would end the process.
   if (types.isPromise(error)) error.catch(() => undefined);
   return new LockConfigurationError(
