@@ -1,7 +1,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Scope, type Provider } from '@nestjs/common';
+import { Logger, Scope, type Provider } from '@nestjs/common';
 import { afterCommit, DistributedLock, outsideLocks } from 'nestjs-distributed-lock';
 import { lockTableMigration, sequelizeTransactions } from 'nestjs-distributed-lock/sequelize';
 import { DataTypes, Sequelize, type Model, type ModelStatic, type Transaction } from 'sequelize';
@@ -306,6 +306,23 @@ describeWithTwin('MariaDB', 'sequelizeTransactions', (bench) => {
         sequelize.transaction(() => locked(() => outsideLocks(() => add(3))).then(fails)),
       ).rejects.toThrow('no');
       expect(await seats()).toEqual([1, 3]);
+    });
+
+    it('says once that a rollback would undo a write with transaction: null, and names a cure that works', async () => {
+      using warn = jest.spyOn(Logger.prototype, 'warn');
+      const audit = (id: number) => Seat.create({ id }, { transaction: null });
+      const inFailingTransaction = (work: () => Promise<unknown>) =>
+        expect(locked(() => sequelize.transaction(() => work().then(fails)))).rejects.toThrow('no');
+
+      await locked(() => audit(1));
+      await inFailingTransaction(() => Seat.findAll({ transaction: null }));
+      await inFailingTransaction(() => outsideLocks(() => audit(2)));
+      expect(warn).not.toHaveBeenCalled();
+      for (const id of [3, 4]) await inFailingTransaction(() => audit(id));
+      expect(await seats()).toEqual([1, 2]);
+      expect(warn.mock.calls).toEqual([
+        [expect.stringContaining('run has sent a write with transaction: null')],
+      ]);
     });
 
     it('shows the code of a savepoint that savepoint', () =>
