@@ -38,10 +38,14 @@ describe('the name of a lock', () => {
     [undefined as unknown as string, /type undefined/],
     ['한'.repeat(342), /1026 bytes, and 1024 are the most/],
     ['a\u0000b', /control characters/],
-    ['half \ud83d of a pair', /surrogate/],
+    ['half \ud83d of a pair', /half of an emoji.* toWellFormed\(\)/],
   ])('refuses %j', (name, message) => {
     expect(() => checkKey(name)).toThrow(LockKeyError);
     expect(() => checkKey(name)).toThrow(message);
+  });
+
+  it('accepts a cut emoji after the cure that its error names', () => {
+    expect(() => checkKey(`tag:${escapeSegment('Party 🎉'.slice(0, 7).toWellFormed())}`)).not.toThrow();
   });
 
   it('accepts 1 024 bytes of anything else', () => {

@@ -21,11 +21,7 @@ export const OTHER_KEYS = '<other keys>';
 
 const RESERVED = /[:%<>{}\p{Cc}]/gu;
 const ESCAPE = /%([0-9A-F]{2})/g;
-/**
- * Matches the characters that a key must not contain: control characters, and lone halves of a surrogate pair. UTF-8 can't encode such a
- * half, so two different keys would be stored as one.
- */
-const UNUSABLE = /[\p{Cc}\p{Cs}]/u;
+const CONTROL_CHARACTER = /\p{Cc}/u;
 
 /**
  * Escapes a value, so that it can't reach beyond its own segment of a key: `a:b` becomes `a%3Ab`. An ObjectId is its hex text.
@@ -117,9 +113,17 @@ export function checkKey(key: string): void {
       { key: printable(key) },
     );
   }
-  if (UNUSABLE.test(key)) {
+  // UTF-8 can't encode a lone half of a surrogate pair, so two different keys would be stored as one.
+  if (!key.isWellFormed()) {
     throw new LockKeyError(
-      `The key "${printable(key)}" has control characters or a half of a surrogate pair. Escape the values that it is made of with escapeSegment(value).`,
+      `The key "${printable(key)}" has half of an emoji or of another surrogate pair, as slice() can leave behind. ` +
+        'Call toWellFormed() on the value before you pass it.',
+      { key: printable(key) },
+    );
+  }
+  if (CONTROL_CHARACTER.test(key)) {
+    throw new LockKeyError(
+      `The key "${printable(key)}" has control characters. Escape the values that it is made of with escapeSegment(value).`,
       { key: printable(key) },
     );
   }
