@@ -23,6 +23,17 @@ describe('the limits of a call', () => {
     expect(waiting).not.toHaveBeenCalled();
   });
 
+  it('count the keys before any is checked', async () => {
+    class Carts {
+      @DistributedLock((all: string[]) => all)
+      async buy(_all: string[]): Promise<void> {}
+    }
+    const withBadKeys = ['item:undefined', 'item:\0', ...keys(10_000)];
+
+    await expect(locks.run(withBadKeys, () => undefined)).rejects.toThrow('wants 10002 keys');
+    await expect(withoutLocks(new Carts()).buy(withBadKeys)).rejects.toThrow('wants 10002 keys');
+  });
+
   it('end an endless recursion at 5,000 calls, and release its lock', async () => {
     let depth = 0;
     const recurse = (): Promise<void> => locks.run('a', () => ((depth += 1), recurse()));

@@ -31,17 +31,31 @@ const MAX_NESTED_CALLS = 5_000;
  * @throws {LockKeyError} a key can't be locked, or there are too many.
  * @throws {LockConfigurationError} there is no key, or the call is nested too deeply.
  */
-export function typedKeys({ keys, label }: CallSpec): readonly string[] {
+export function typedKeys({ keys: given, label }: CallSpec): readonly string[] {
   checkNesting(label);
+  const keys = distinctKeys(given, label);
   keys.forEach(checkKey);
   if (keys.length === 0) throw new LockConfigurationError('There is no key to lock: name at least one.');
+  return keys.length === 1 ? keys : keys.toSorted();
+}
+
+/**
+ * Removes the duplicates from a list of keys. Call this before you check each key, because checking a million keys blocks the event loop
+ * for seconds.
+ *
+ * @throws {LockKeyError} there are too many keys.
+ */
+export function distinctKeys<Key>(keys: readonly Key[], label: string): readonly Key[] {
   if (keys.length === 1) return keys;
-  const distinct = new Set(keys);
-  if (distinct.size <= MAX_KEYS_PER_CALL) return [...distinct].sort();
-  throw new LockKeyError(
-    `${label} wants ${distinct.size} keys, and one call can lock ${MAX_KEYS_PER_CALL} at most. ` +
-      'Lock one key that stands for them all, or work in parts.',
-  );
+  const distinct = new Set<Key>();
+  for (const key of keys) {
+    if (distinct.add(key).size <= MAX_KEYS_PER_CALL) continue;
+    throw new LockKeyError(
+      `${label} wants ${keys.length} keys, and one call can lock ${MAX_KEYS_PER_CALL} at most. ` +
+        'Lock one key that stands for them all, or work in parts.',
+    );
+  }
+  return [...distinct];
 }
 
 /**

@@ -11,6 +11,7 @@ import {
 import { Logger } from '../../utils/logger.js';
 import { hexOfObjectId } from '../../contracts/keys/mongo-object-id.js';
 import { storedKey } from '../../contracts/keys/stored-key.js';
+import { distinctKeys } from '../call/call-keys.js';
 import type { LockKey, LockKeyFunction } from './lock-decorator-types.js';
 import type { NamedParameter } from './parameter-names.js';
 
@@ -98,7 +99,7 @@ function keyOfFunction(key: LockKeyFunction, { label }: TemplateOwner): MethodKe
           `The key function of ${label} returned a list with ${JSON.stringify(keys[gap])} at index ${gap}. Leave a missing ` +
             'key out of the list, as with keys.filter(Boolean).',
         );
-      return keys.map((each) => checkedKey(each, label));
+      return distinctKeys(keys, label).map((each) => checkedKey(each, label));
     },
   };
 }

@@ -1,5 +1,6 @@
 import { LockKeyError } from '../../contracts/lock-error.js';
 import { isOverlong, printable } from '../../contracts/keys/lock-key.js';
+import { distinctKeys } from '../call/call-keys.js';
 import type { CallSpec } from '../call/call-spec.js';
 
 /**
@@ -12,10 +13,10 @@ const MISSING_VALUE =
 /**
  * Checks the keys of a `LockService` call for mistakes such as `order:undefined`, which would make unrelated calls share one lock.
  *
- * @throws {LockKeyError} a key lacks its value.
+ * @throws {LockKeyError} a key lacks its value, or there are too many keys.
  */
 export function checkValues({ label, keys }: CallSpec): void {
-  for (const key of keys) {
+  for (const key of distinctKeys(keys, label)) {
     // Keys that are no strings or too long are skipped here, because `typedKeys` throws for them later.
     if (typeof key !== 'string' || isOverlong(key)) continue;
     const [forgotten] = MISSING_VALUE.exec(key) ?? [];
