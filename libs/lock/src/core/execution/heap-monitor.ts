@@ -1,6 +1,6 @@
 /**
- * Measures how much of the free heap has been used up since a backlog of waiting calls or events began. `LoadShedder` and `Backlog` decide
- * by this measure whether more may wait.
+ * Measures how much of the free heap has been used up since a backlog of waiting calls or events began. `LoadShedder`, `Backlog` and
+ * `DelayedListeners` decide by this measure whether more may wait.
  */
 import { getHeapSpaceStatistics, getHeapStatistics } from 'node:v8';
 
@@ -11,7 +11,16 @@ const MB = 2 ** 20;
  * the calls began to pile up. Garbage alone never reaches "full", because V8 collects it before it takes half of that memory.
  */
 export const FILLING_SHARE = 1 / 3;
-export const FULL_SHARE = 2 / 3;
+const FULL_SHARE = 2 / 3;
+
+/**
+ * The heap is also full at this fraction, if the memory is included that the waiting calls will take once they go on. It stays below 4/5,
+ * at which V8 ends a process that keeps collecting garbage.
+ */
+const FULL_SHARE_LATER = 3 / 4;
+
+/** With fewer waiting events than this, the heap is not measured. */
+export const MIN_MEASURED_EVENTS = 20;
 
 export class FreeHeap {
   /** The heap limit of the process, in MB. */
@@ -20,7 +29,7 @@ export class FreeHeap {
   private leastUsed = Infinity;
 
   /** How much of the heap was free at the lowest usage, in MB. */
-  get size(): number {
+  private get size(): number {
     return this.limit - this.leastUsed;
   }
 
@@ -34,6 +43,16 @@ export class FreeHeap {
     const used = spaces.reduce((sum, space) => sum + space.space_used_size, 0) / MB;
     this.leastUsed = Math.min(this.leastUsed, used);
     return (used - this.leastUsed) / this.size;
+  }
+
+  /**
+   * Whether no more events may wait.
+   *
+   * @param share - the result of {@link usedShare}
+   * @param laterMb - how much more memory the waiting events will take if they all go on at once
+   */
+  isFull(share: number, laterMb: number): boolean {
+    return share > FULL_SHARE || share + laterMb / this.size > FULL_SHARE_LATER;
   }
 }
 

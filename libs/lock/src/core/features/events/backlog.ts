@@ -21,7 +21,7 @@
  */
 import type { LockOptions } from '../../../contracts/options/lock-options.js';
 import { storedKey } from '../../../contracts/keys/stored-key.js';
-import { FILLING_SHARE, FreeHeap, FULL_SHARE } from '../../execution/heap-monitor.js';
+import { FILLING_SHARE, FreeHeap, MIN_MEASURED_EVENTS } from '../../execution/heap-monitor.js';
 import type { CallSpec } from '../../call/call-spec.js';
 
 /**
@@ -36,16 +36,7 @@ const RESERVE_PER_MB = 8;
  */
 const MAX_TRIES = 300;
 
-/** With fewer waiting events than this, the heap is not measured. */
-const MIN_MEASURED_EVENTS = 20;
-
-/**
- * A limit on the memory of events that wait for locks, as a fraction of the free heap. Beyond it, the heap is treated as full.
- *
- * The limit includes the 2 to 4 KB that each lock will take once it is granted, because after an outage all locks are granted at once. It
- * stays below 4/5, at which V8 ends a process that keeps collecting garbage.
- */
-const FULL_WITH_GRANTS = 3 / 4;
+/** Each lock takes 2 to 4 KB once it is granted, and after an outage all locks are granted at once. */
 const MB_PER_GRANT = 4 / 1_024;
 
 export type Admission = 'enough' | 'one try' | 'none';
@@ -83,8 +74,7 @@ export class Backlog {
     const { size, ofBrokers } = this;
     const share = size < MIN_MEASURED_EVENTS ? 0 : this.heap.usedShare();
     if (share < FILLING_SHARE) this.before = { size, ofBrokers: new Map(ofBrokers) };
-    const grants = (this.ofKeys.size * MB_PER_GRANT) / this.heap.size;
-    const isFull = share > FULL_SHARE || share + grants > FULL_WITH_GRANTS;
+    const isFull = this.heap.isFull(share, this.ofKeys.size * MB_PER_GRANT);
     if (!isFull || (call.eventSource === 'broker' && this.hasReserve(call.label))) return 'enough';
     return this.tries < MAX_TRIES && !this.keysOf(call).some((key) => this.ofKeys.has(key))
       ? 'one try'

@@ -31,17 +31,20 @@ import { outsideLocks } from '../../context/outside-locks.js';
 import { ambientTransactionRunner } from '../../context/ambient-contexts.js';
 import type { Coordinator } from '../../call/transaction-port.js';
 import type { LockedCall } from '../../execution/locked-call.js';
+import { DelayedListeners } from './delayed-listeners.js';
 
 /** The method or transaction that a listener's call waits for. */
 interface BlockingSender {
   readonly node: TreeNode;
   readonly end: Promise<unknown>;
-  /**
-   * Makes the method or transaction that emitted the event fail with this error when it ends. Resolves `end` at once, so that the listener
-   * can go on.
-   */
+  /** Makes the method or transaction that emitted the event fail with this error when it ends. */
   fail(error: Error): void;
+  /** After `fail`, resolves `end` at once, so that the listeners can go on. */
+  letGo(): void;
 }
+
+/** All applications of a process share one heap. */
+const delayedListeners = new DelayedListeners();
 
 /**
  * Checks whether an event listener was explicitly given a transaction: whether one of the values is its `tx` or entity manager.
@@ -157,7 +160,8 @@ function blockingSenderAt(
     return {
       node,
       end: transaction.outcomeOf(node, undefined),
-      fail: (error) => (transaction.fail(error), void transaction.end(false)),
+      fail: (error) => transaction.fail(error),
+      letGo: () => void transaction.end(false),
     };
   }
   const node = frame.node as LockedCall;
@@ -165,7 +169,8 @@ function blockingSenderAt(
   return {
     node,
     end: (node.methodEnd ??= new Latch()).promise,
-    fail: (error) => ((node.deferredError ??= error), void node.endMethod()),
+    fail: (error) => void (node.deferredError ??= error),
+    letGo: () => void node.endMethod(),
   };
 }
 
@@ -177,6 +182,7 @@ function blockingSenderAt(
  *
  * @param own - the locked calls and savepoints that the listener is inside. They are marked as waiting, so that a deadlock is detected if
  *   the emitting method waits for one of them.
+ * @throws {LockConfigurationError} the heap has no room for another waiting listener. The emitting method then fails too.
  */
 function waitFor(
   blocker: BlockingSender,
@@ -184,6 +190,12 @@ function waitFor(
   key: string,
   own: readonly TreeNode[],
 ): Promise<unknown> {
+  const refusal = delayedListeners.refusalOf(blocker.node, label, key);
+  if (refusal !== undefined) {
+    blocker.fail(refusal);
+    throw refusal;
+  }
+  delayedListeners.add(blocker.end);
   const limit = Math.min(Math.max(MAX_STANDSTILL_MS, options.waitTime), MAX_TIMER_MS);
   const timer = setTimeout(() => {
     const message =
@@ -192,6 +204,7 @@ function waitFor(
       'nextTick from @OnEvent. The listener must await or return its call. If the sender is only slow, emit in afterCommit().';
     new Logger('DistributedLock').error(message);
     blocker.fail(new LockConfigurationError(message, { key }));
+    blocker.letGo();
   }, limit);
   const wait = { blockers: () => [blocker.node] };
   for (const node of own) (node.waits ??= new Set()).add(wait);
