@@ -9,9 +9,11 @@ import {
   Column,
   DataSource,
   Entity,
+  EntitySchema,
   PrimaryColumn,
   UpdateDateColumn,
   type EntityManager,
+  type EntitySchemaColumnOptions,
   type QueryRunner,
   type UpdateEvent,
 } from 'typeorm';
@@ -83,6 +85,34 @@ class AliasedItem {
   @Column('int', { name: 'in_stock' }) inStock!: number;
 }
 
+/** A table with one kind of primary key. Each has two rows, whose keys a careless comparison would confuse. */
+function keyedBy(name: string, key: EntitySchemaColumnOptions, ids: readonly [string, string]) {
+  const columns = { id: { ...key, primary: true }, price: { type: Number }, stock: { type: Number } };
+  const schema = new EntitySchema<{ id: unknown; price: number; stock: number }>({ name, columns });
+  return { name, ids, schema };
+}
+
+const KEYED = [
+  keyedBy('by_bigint', { type: 'bigint' }, ['9007199254740992', '9007199254740993']),
+  keyedBy('by_decimal', { type: 'decimal', precision: 30, scale: 20 }, ['1', '1.00000000000000000001']),
+  keyedBy('by_text', { type: 'varchar', collation: 'utf8mb4_bin' }, ["'O''é'", "'o''é'"]),
+  keyedBy('by_latin', { type: 'varchar', charset: 'latin1' }, ["'a'", "'é'"]),
+  keyedBy('by_enum', { type: 'enum', enum: ['a', 'b'] }, ["'a'", "'b'"]),
+  keyedBy('by_day', { type: 'date' }, ["'2027-01-01'", "'2027-01-02'"]),
+  keyedBy('by_time', { type: 'datetime' }, ["'2027-01-01 03:04:05'", "'2027-01-01 03:04:06'"]),
+  keyedBy('by_stamp', { type: 'timestamp' }, ["'2027-01-01 03:04:05'", "'2027-01-01 03:04:06'"]),
+];
+
+/** The library compares no values of these keys, and so doesn't check their rows. */
+const UNCOMPARED = [
+  keyedBy('by_bytes', { type: 'binary', length: 1 }, ["x'fe'", "x'ff'"]),
+  keyedBy(
+    'by_offset',
+    { type: 'int', transformer: { from: (id: number) => id - 1, to: (id: number) => id + 1 } },
+    ['1', '2'],
+  ),
+];
+
 function salted(text: string): string {
   return `${text}?${randomUUID()}`;
 }
@@ -95,9 +125,18 @@ type Work = (manager: EntityManager) => Promise<unknown>;
 
 const SALE = 'UPDATE item SET stock = stock - 1 WHERE id = 1';
 const ONE = { id: 1 };
+const AUDIT = 'INSERT INTO audit VALUES (1)';
+const KEYED_ENTITIES = [...KEYED, ...UNCOMPARED].map(({ schema }) => schema);
 const SCHEMA = [
   'ALTER TABLE item ADD in_stock int NOT NULL DEFAULT 1',
   'CREATE TABLE audit (id int)',
+  'CREATE TABLE shape LIKE item',
+  'CREATE TABLE unlocked LIKE item',
+  'ALTER TABLE unlocked ENGINE = MyISAM',
+  'CREATE TABLE keyless LIKE item',
+  'ALTER TABLE keyless DROP PRIMARY KEY, ADD INDEX (price)',
+  'CREATE TABLE traveller (id int)',
+  "CREATE TRIGGER travels AFTER INSERT ON traveller FOR EACH ROW SET time_zone = '+05:00'",
   'CREATE TABLE line (amount int)',
   'CREATE TRIGGER sold AFTER INSERT ON line FOR EACH ROW UPDATE item SET stock = stock - NEW.amount',
   `CREATE FUNCTION sell() RETURNS int DETERMINISTIC BEGIN ${SALE}; RETURN 1; END`,
@@ -112,7 +151,7 @@ describeOnDatabases(
 
     async function start(options: LockModuleOptions = { strategy: typeormLock() }, more = {}): Promise<void> {
       db = await bench.openDataSource({
-        more: { entities: [Item, SaltedItem, StampedItem, AliasedItem], ...more },
+        more: { entities: [Item, SaltedItem, StampedItem, AliasedItem, ...KEYED_ENTITIES], ...more },
       });
       app = await startWithOrm(options, { providers: [{ provide: DataSource, useValue: db }] });
     }
@@ -132,6 +171,23 @@ describeOnDatabases(
         await reprice(manager, item);
       };
     const besideSale = repricesAround(() => elsewhere(SALE));
+
+    const afterSaleAnd = (write: Work): Work =>
+      repricesAround((manager) => elsewhere(SALE).then(() => write(manager)));
+
+    /** Loads the second row of a table, lets `change` run, and saves a new price. */
+    async function repriceSecond(
+      { name, ids, schema }: (typeof KEYED)[number],
+      change: Work,
+    ): Promise<unknown> {
+      await elsewhere(`DELETE FROM ${name}`);
+      await elsewhere(`INSERT INTO ${name} VALUES (${ids[0]}, 1, 1), (${ids[1]}, 5, 10)`);
+      return inOwn(async (manager) => {
+        const row = await manager.findOneByOrFail(schema, { price: 5 });
+        await change(manager);
+        await manager.save(schema, Object.assign(row, { price: 7 }));
+      });
+    }
 
     /** With a query runner that calls `connect()` first, as TypeORM's manual does. */
     function byRunner(
@@ -160,7 +216,7 @@ describeOnDatabases(
     }
 
     beforeAll(async () => {
-      await (await bench.openDataSource({ more: { entities: [Item] } })).synchronize();
+      await (await bench.openDataSource({ more: { entities: [Item, ...KEYED_ENTITIES] } })).synchronize();
       for (const sql of SCHEMA) await elsewhere(sql);
     });
 
@@ -210,10 +266,62 @@ describeOnDatabases(
 
       it('after a read with a semicolon in a value, and beside a subscriber that writes an audit row', async () => {
         await start();
-        db.subscribers.push({ beforeUpdate: ({ manager }) => manager.query('INSERT INTO audit VALUES (1)') });
+        db.subscribers.push({ beforeUpdate: ({ manager }) => manager.query(AUDIT) });
         const between: Work = (manager) =>
           elsewhere(SALE).then(() => manager.countBy(Item, { token: 'a; b' }));
         await expectRefused(inOwn(repricesAround(between)));
+      });
+
+      it.each<[string, Work]>([
+        ['an insert into another table', (manager) => manager.query(AUDIT)],
+        ['a write with a comment', (manager) => manager.query(`/* audit */ ${AUDIT}`)],
+        ['the save() of a new row', (manager) => manager.save(Item, { id: 2, price: 1, stock: 1 })],
+        ['a write in a savepoint', (manager) => manager.transaction((inner) => inner.query(AUDIT))],
+        ['a read of a function that might write', (manager) => manager.query('SELECT IF(0, sell(), 0)')],
+      ])('after %s', async (_, write) => {
+        await start();
+        await expectRefused(inOwn(afterSaleAnd(write)));
+      });
+
+      it('at the last row of a loop', async () => {
+        await start();
+        await elsewhere('INSERT INTO item (id, price, stock) VALUES (2, 5, 10), (3, 5, 10)');
+        const call = inOwn(async (manager) => {
+          const items = await manager.find(Item, { order: { id: 'DESC' } });
+          await elsewhere(SALE);
+          for (const item of items) await reprice(manager, item);
+        });
+        await expectRefused(call);
+        expect(await elsewhere('SELECT id FROM item WHERE price = 7')).toEqual([]);
+      });
+
+      it('after a write, if the pool has no second connection', async () => {
+        await start(undefined, { poolSize: 1 });
+        await expectRefused(inOwn(afterSaleAnd((manager) => manager.query(AUDIT))));
+      });
+
+      it('if the same save() also resets a row that the method has changed', async () => {
+        await start();
+        await elsewhere('INSERT INTO item (id, price, stock) VALUES (2, 5, 10)');
+        const call = inOwn(async (manager) => {
+          const changed = await manager.findOneByOrFail(Item, { id: 2 });
+          await manager.update(Item, 2, { stock: 3 });
+          const sold = await load(manager);
+          await elsewhere(SALE);
+          await manager.save([changed, sold]);
+        });
+        await expectRefused(call);
+      });
+
+      it('after a write, with each kind of primary key', async () => {
+        await start();
+        for (const table of KEYED) {
+          const call = repriceSecond(table, async (manager) => {
+            await elsewhere(`UPDATE ${table.name} SET stock = 9 WHERE price = 5`);
+            await manager.query(AUDIT);
+          });
+          await expect(call).rejects.toThrow(`has written to ${table.name}.stock`);
+        }
       });
 
       it('and names each column, also dates and those of embedded entities', async () => {
@@ -295,6 +403,23 @@ describeOnDatabases(
         ['after its own function', query('SELECT `id`, sell() FROM (SELECT 1 AS `id`) AS one'), 10],
         ['after its own function in a view', query('SELECT * FROM selling'), 10],
         ['after it has changed the time zone', query("SET time_zone = '+05:00'"), 10],
+        ['after its trigger has changed the time zone', query('INSERT INTO traveller VALUES (1)'), 10],
+        [
+          'after a write, and a sale of another row',
+          repricesAround(async (manager) => {
+            await elsewhere('INSERT INTO item (id, price, stock) VALUES (2, 5, 9)');
+            await manager.query(AUDIT);
+          }),
+          10,
+        ],
+        [
+          'if its own writes have returned the row to its committed value',
+          async (manager) => {
+            await manager.query(SALE);
+            await query('UPDATE item SET stock = 10')(manager);
+          },
+          9,
+        ],
         [
           'if a column was not selected',
           saves((manager) => manager.findOneOrFail(Item, { where: ONE, select: { id: true } })),
@@ -364,6 +489,51 @@ describeOnDatabases(
           expect(await stored()).toEqual({ price: 7, stock: 10 });
         },
       );
+
+      it('after its own update, with each kind of primary key', async () => {
+        await start();
+        for (const table of [...KEYED, ...UNCOMPARED]) {
+          await repriceSecond(table, (manager) => manager.update(table.schema, { price: 5 }, { stock: 3 }));
+          expect(await elsewhere(`SELECT stock FROM ${table.name} WHERE price = 7`)).toEqual([{ stock: 10 }]);
+        }
+      });
+
+      it.each([
+        ['has no row locks', 'unlocked', '(1, 5, 10)'],
+        ['has a second row with the same id', 'keyless', '(1, 5, 10), (1, 6, 10)'],
+      ])('after its own update of a table that %s', async (_, table, rows) => {
+        await start();
+        await elsewhere(`INSERT INTO ${table} (id, price, stock) VALUES ${rows}`);
+        db.getMetadata(Item).tablePath = table;
+        await inOwn(query(`UPDATE ${table} SET stock = 3 WHERE price = 5`));
+        expect(await elsewhere(`SELECT DISTINCT price, stock FROM ${table}`)).toEqual([
+          { price: 7, stock: 10 },
+        ]);
+      });
+
+      it('after its own update of a temporary table that hides the real one', async () => {
+        await start();
+        const saved = await inOwn(async (manager) => {
+          await manager.query('CREATE TEMPORARY TABLE item LIKE shape');
+          await manager.insert(Item, { id: 1, price: 5, stock: 10 });
+          await query(SALE)(manager);
+          return load(manager).finally(() => manager.query('DROP TEMPORARY TABLE item'));
+        });
+        expect(saved).toMatchObject({ price: 7, stock: 10 });
+      });
+
+      it('with a TypeORM before 0.3.3, whose queries have no common table expressions', async () => {
+        await start();
+        const loadAsOld = (manager: EntityManager): Promise<Item> => {
+          const select = builder(manager);
+          // TypeORM itself still needs the member, until it has sent the query.
+          const afterLoad = () => void Reflect.deleteProperty(select.expressionMap, 'commonTableExpressions');
+          db.subscribers.push({ afterLoad });
+          return select.getOneOrFail();
+        };
+        await inOwn(saves(loadAsOld));
+        expect(await stored()).toEqual({ price: 7, stock: 10 });
+      });
 
       it('if a subscriber takes the newer value over', async () => {
         await start();

@@ -66,6 +66,8 @@ export interface EntityMetadata {
 /** TypeORM's `ColumnMetadata`. */
 export interface Column {
   readonly databaseName: string;
+  /** The name of a database type, or a class such as `Date`. */
+  readonly type: unknown;
   readonly propertyName: string;
   readonly propertyPath: string;
   readonly embeddedMetadata?: { readonly parentPropertyNames: readonly string[] };
@@ -92,7 +94,8 @@ export interface SelectBuilder {
       readonly metadata: EntityMetadata;
     };
     readonly selects: readonly { readonly selection: string; readonly aliasName?: string }[];
-    readonly commonTableExpressions: readonly unknown[];
+    /** Since TypeORM 0.3.3. */
+    readonly commonTableExpressions?: readonly unknown[];
     readonly joinAttributes: readonly Mapping[];
     readonly relationIdAttributes: readonly Mapping[];
     /** Only in TypeORM 0.3. */

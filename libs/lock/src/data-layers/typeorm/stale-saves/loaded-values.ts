@@ -13,7 +13,7 @@ export class LoadedValues {
   /**
    * The table at the time of the load. Some applications change `metadata.tablePath` between queries, to use one entity for several tables.
    */
-  private readonly tablePath: string;
+  readonly tablePath: string;
 
   constructor(
     readonly metadata: EntityMetadata,
@@ -54,7 +54,8 @@ export class LoadedValues {
     return isSameTable && this.metadata.primaryColumns.every(isSame);
   }
 
-  private at(column: Column): unknown {
+  /** A column's loaded value. A date gives its time, and a value that can't be compared gives undefined. */
+  at(column: Column): unknown {
     return this.values[this.metadata.columns.indexOf(column)];
   }
 }
@@ -68,7 +69,7 @@ export function readsWholeRows({ expressionMap: query }: SelectBuilder): boolean
   const { mainAlias, selects, joinAttributes, relationIdAttributes, relationCountAttributes = [] } = query;
   if (mainAlias?.hasMetadata !== true || mainAlias.subQuery !== undefined) return false;
   // A query with a `WITH` clause is not trusted. The clause may have the same name as the entity's table, and supply other values.
-  if (query.commonTableExpressions.length > 0) return false;
+  if ((query.commonTableExpressions ?? []).length > 0) return false;
   const fillsColumn = ({ mapToProperty }: Mapping): boolean =>
     mapToProperty !== undefined &&
     mainAlias.metadata.columns.some(

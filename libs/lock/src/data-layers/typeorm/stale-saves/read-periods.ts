@@ -1,6 +1,9 @@
 /**
  * Tracks the periods in which a transaction on MySQL or MariaDB has only read. If a row has changed within one such period, then another
  * session has changed it. A write to any table ends the period, because a trigger or a foreign key can make that write change the row.
+ *
+ * A **stretch** is a run of periods with only plain writes between them. Within one stretch, `written-row-probe.ts` can still tell who has
+ * changed a row. Any other statement ends the stretch, such as a locking read, a setting, or a rollback to a savepoint.
  */
 import { mayCall } from '../../../sql/stored-function-lookup.js';
 import { rowsOf } from '../../../sql/response-rows.js';
@@ -18,12 +21,19 @@ import { listenToStatements } from '../drivers/mysql2-statement-listener.js';
 /** A period in which the connection has sent only plain reads. The set has the names in each of those reads: see {@link namesIn}. */
 export type ReadPeriod = ReadonlySet<string>;
 
+/** The period and the stretch in which a statement is sent. Each stays the same object until it ends, so `===` compares them. */
+export interface Moment {
+  readonly period: ReadPeriod;
+  readonly stretch: object;
+}
+
 /**
  * Splits the statements of one transaction into periods in which it has only read. If a row changes within such a period, another session
  * has changed it.
  */
 export class ReadPeriods {
   private reads = new Set<string>();
+  private stretch: object = {};
 
   /** Starts tracking a transaction. Returns undefined if this version of the driver doesn't let the library see its statements. */
   static of(transaction: Transaction, connection: object): ReadPeriods | undefined {
@@ -34,31 +44,41 @@ export class ReadPeriods {
     return periods;
   }
 
-  /**
-   * The reads since the transaction's last statement that may have written. This is the same object until the next such statement, so `===`
-   * shows whether one has come in between.
-   */
-  get current(): ReadPeriod {
-    return this.reads;
+  get now(): Moment {
+    return { period: this.reads, stretch: this.stretch };
   }
 
-  endCurrent(): void {
+  endStretch(): void {
     this.reads = new Set();
+    this.stretch = {};
   }
 
   private record(sql: string): void {
     if (isPlainRead(sql)) this.reads.add(namesIn(sql, 'mysql'));
-    else if (!changesNothing(sql)) this.endCurrent();
+    else if (isPlainWrite(sql)) this.reads = new Set();
+    else if (!changesNothing(sql)) this.endStretch();
   }
 }
 
 /**
- * Whether a statement is one SELECT that locks nothing. A locking read is treated like a write, because the method may copy the row's
- * newest values from it into its entity, and then save them on purpose.
+ * Whether SQL at most writes rows, perhaps through a function, as in `SELECT sell()`. A `CALL` may do more, because a procedure can return
+ * locked rows, or roll back.
  */
+function isPlainWrite(sql: string): boolean {
+  const isPlain = (each: string): boolean =>
+    /^(?:INSERT|UPDATE|DELETE|REPLACE|LOAD|WITH|SELECT)\b/i.test(each) && !isLockingRead(each);
+  return statementsOf(sql, 'mysql').every(isPlain);
+}
+
+/** Whether a statement is one SELECT that locks nothing. */
 function isPlainRead(sql: string): boolean {
   const isSingle = !sql.includes(';') || statementsOf(sql, 'mysql').length === 1;
-  return isSingle && isRead(sql) && !locksRows(sql) && !/\bLOCK\s+IN\s+SHARE\s+MODE\b/i.test(sql);
+  return isSingle && isRead(sql) && !isLockingRead(sql);
+}
+
+/** A locking read ends a stretch, because the method may copy the newest values from it into its entity, and save them on purpose. */
+function isLockingRead(sql: string): boolean {
+  return locksRows(sql) || /\bLOCK\s+IN\s+SHARE\s+MODE\b/i.test(sql);
 }
 
 /**

@@ -10,7 +10,8 @@
  *     the method saves a new price   the reload shows 9, and the entity has 10, so save() would write 10
  *
  * The check never changes what is written. It fails the call if only another session can explain the difference, and does nothing in doubt.
- * `read-periods.ts` says whether the transaction itself may have changed the row, and `loaded-values.ts` compares the columns.
+ * `loaded-values.ts` compares the columns. `read-periods.ts` says whether the transaction has written since the load, and if it has,
+ * `written-row-probe.ts` asks the database whether it has written this row.
  */
 import { LockConfigurationError } from '../../../contracts/lock-error.js';
 import { handleRegistry, levelOf } from '../../../transactions/handle-registry.js';
@@ -21,14 +22,19 @@ import { isInsideLock, type Transaction } from '../../../transactions/state/tran
 import { isJoined, type DataSourceRecord } from '../internals/data-source-record.js';
 import type { Column, EntityMetadata, Runner, SelectBuilder } from '../internals/private-members.js';
 import { LoadedValues, readsWholeRows } from './loaded-values.js';
-import { mayHaveWritten, ReadPeriods, type ReadPeriod } from './read-periods.js';
+import { mayHaveWritten, ReadPeriods, type Moment, type ReadPeriod } from './read-periods.js';
+import { isUnwritten, type ProbeConnections } from './written-row-probe.js';
 
-/** A locked call's transaction, with its data source and a way to send SQL in it. `LockLink` implements this. */
+/** A locked call's transaction, with its data source and ways to send SQL in it and beside it. `LockLink` implements this. */
 interface CheckedLink {
   readonly transaction: Transaction;
   readonly source: DataSourceRecord;
   send(sql: string): Promise<unknown>;
+  readUnlocked(select: string): ReturnType<ProbeConnections['readUnlocked']>;
 }
+
+/** The transaction's connection of `mysql2`. */
+export type MysqlConnection = Pick<ProbeConnections, 'escape'>;
 
 /**
  * The arguments of TypeORM's `broadcastBeforeUpdateEvent`. TypeORM awaits `result.promises` before it writes. Only `save()` passes
@@ -75,14 +81,13 @@ export class StaleSaveChecks {
    *
    * @param scope - the savepoint that the transaction has become
    * @param isolation - a string if the method has named an isolation level
-   * @param connection - the connection of `mysql2`
    */
-  begin(scope: Level, isolation: unknown, connection: object): void {
+  begin(scope: Level, isolation: unknown, connection: MysqlConnection): void {
     const { link } = this;
     const known = typeof isolation === 'string' ? isolation : knownIsolationOf(link.source);
     if (known !== undefined && !keepsSnapshot(known, 'mysql')) return;
     this.periods ??= ReadPeriods.of(link.transaction, connection);
-    if (this.periods !== undefined) checks.set(scope, new StaleSaveCheck(link, this.periods));
+    if (this.periods !== undefined) checks.set(scope, new StaleSaveCheck(link, this.periods, connection));
   }
 
   /**
@@ -90,7 +95,7 @@ export class StaleSaveChecks {
    * may read the row again, and then set the old value on purpose.
    */
   noteNestedLock(): void {
-    this.periods?.endCurrent();
+    this.periods?.endStretch();
   }
 }
 
@@ -100,16 +105,17 @@ export class StaleSaveChecks {
  */
 export class StaleSaveCheck {
   private readonly loads = new WeakMap<object, LoadedValues>();
-  /**
-   * For each entity, the `ReadPeriod` in which it was loaded. A `ReadPeriod` lasts until the transaction's next write. So if the same
-   * period is still current at the `save()`, only another session can have changed the row. Entities that were loaded without some of their
-   * columns are not recorded.
-   */
-  private readonly loadedIn = new WeakMap<object, ReadPeriod>();
+  /** When each entity was loaded. Entities that were loaded without some of their columns are not recorded. */
+  private readonly loadedAt = new WeakMap<object, Moment>();
+  /** The entities that `save()` has updated. Their rows are locked, so the probe could tell nothing about them. */
+  private readonly saved = new WeakSet<object>();
+  /** The probe runs only once, because a method that has changed one loaded row by itself may have changed thousands. */
+  private hasProbed = false;
 
   constructor(
     private readonly link: CheckedLink,
     private readonly periods: ReadPeriods,
+    private readonly connection: MysqlConnection,
   ) {}
 
   /**
@@ -120,11 +126,11 @@ export class StaleSaveCheck {
     builder: SelectBuilder,
     run: () => Promise<Answer>,
   ): Promise<Answer> {
-    const period = this.periods.current;
+    const { now } = this.periods;
     const mayUseCache = !isInsideLock();
     const response = await run();
     if (mayUseCache || !readsWholeRows(builder)) return response;
-    for (const entity of response.entities) this.loadedIn.set(entity, period);
+    for (const entity of response.entities) this.loadedAt.set(entity, now);
     return response;
   }
 
@@ -138,12 +144,15 @@ export class StaleSaveCheck {
    */
   checkUpdate(event: UpdateEvent): void {
     const [{ promises }, , entity] = event;
-    // `save()` has just reloaded the row. If this transaction has written anything since it loaded the entity, it may have changed the row
-    // itself, so the update is not checked. This is decided before the hooks finish, because their writes, such as an audit log, come after
-    // the reload and must not turn the check off.
-    const period = this.periods.current;
-    if (entity === undefined || this.loadedIn.get(entity) !== period) return;
-    if (this.staleColumnsOf(event).length === 0) return;
+    if (entity === undefined) return;
+    // `save()` has just reloaded the row. What the transaction has sent since the load is decided before the hooks finish, because their
+    // writes, such as an audit log, come after the reload.
+    const [loaded, now] = [this.loadedAt.get(entity), this.periods.now];
+    const wasSaved = this.saved.has(entity);
+    this.saved.add(entity);
+    if (loaded?.stretch !== now.stretch) return;
+    const period = loaded.period === now.period ? now.period : undefined;
+    if ((period === undefined && wasSaved) || this.staleColumnsOf(event).length === 0) return;
     // The application's hooks run first, because a subscriber may copy the newer value into the entity.
     const checking = Promise.all(promises).then(() => this.rejectIfStale(event, period));
     // If the hook of a later entity throws synchronously, TypeORM never awaits this promise. Its rejection would then be unhandled.
@@ -161,9 +170,9 @@ export class StaleSaveCheck {
    * Fails the whole locked call if the update would certainly undo another session's change. Throwing is not enough, because a method that
    * catches the error would then succeed without its edit.
    */
-  private async rejectIfStale(event: UpdateEvent, period: ReadPeriod): Promise<void> {
+  private async rejectIfStale(event: UpdateEvent, period: ReadPeriod | undefined): Promise<void> {
     if (this.staleColumnsOf(event).length === 0) return;
-    const isCertain = await this.isCertain(period).catch(() => false);
+    const isCertain = await this.isCertain(event, period).catch(() => false);
     // Looks again for columns that the save would reset to an old value. Parallel code may have changed the entity while `isCertain` was
     // querying the database.
     const stale = this.staleColumnsOf(event);
@@ -176,16 +185,26 @@ export class StaleSaveCheck {
 
   /**
    * Confirms that a suspicious `save()` would really undo another session's change. This asks the database two things: whether its default
-   * isolation level keeps a snapshot, and whether the transaction's reads may have written through a function or view. Other saves never
-   * cause these queries.
+   * isolation level keeps a snapshot, and whether the transaction may have changed the row itself. Other saves never cause these queries.
+   *
+   * @param period - the reads since the load, or undefined if the transaction has also written since
    */
-  private async isCertain(period: ReadPeriod): Promise<boolean> {
-    const { link } = this;
+  private async isCertain(event: UpdateEvent, period: ReadPeriod | undefined): Promise<boolean> {
+    const { link, connection } = this;
     const { source, transaction } = link;
     const query = (sql: string): Promise<unknown> => transaction.sendFirst(() => link.send(sql));
     const isolation =
       knownIsolationOf(source) ?? (source.defaultIsolation = await query(ASK_ISOLATION.mysql));
-    return keepsSnapshot(isolation, 'mysql') && !(await mayHaveWritten(period, transaction, query));
+    if (!keepsSnapshot(isolation, 'mysql')) return false;
+    if (period !== undefined && !(await mayHaveWritten(period, transaction, query))) return true;
+    const [loaded, stale] = [event[2] && this.loads.get(event[2]), this.staleColumnsOf(event)];
+    if (this.hasProbed || loaded === undefined || stale.length === 0) return false;
+    this.hasProbed = true;
+    return isUnwritten(loaded, stale, {
+      query,
+      readUnlocked: (select) => link.readUnlocked(select),
+      escape: (date) => connection.escape(date),
+    });
   }
 }
 
