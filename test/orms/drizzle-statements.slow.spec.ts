@@ -4,11 +4,11 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { Logger } from '@nestjs/common';
 import { gt, sql } from 'drizzle-orm';
-import { int, mysqlTable } from 'drizzle-orm/mysql-core';
+import { int, mysqlTable, withReplicas as withMysqlReplicas } from 'drizzle-orm/mysql-core';
 import type { MySql2Database } from 'drizzle-orm/mysql2';
 import type { NodePgDatabase } from 'drizzle-orm/node-postgres';
 import { migrate } from 'drizzle-orm/node-postgres/migrator';
-import { integer, pgTable } from 'drizzle-orm/pg-core';
+import { integer, pgTable, withReplicas } from 'drizzle-orm/pg-core';
 import { outsideLocks } from 'nestjs-distributed-lock';
 import { drizzleTransactions } from 'nestjs-distributed-lock/drizzle';
 import { gate } from '../../libs/lock/src/testing/strategy-contract/assertions';
@@ -78,6 +78,102 @@ describeOnDatabases('a statement', (bench, isPostgres) => {
         'client' in early ? DECLINED : 'prepare statements on first use',
       );
       expect([await quantityOf(bench), warnings()]).toEqual([0, []]);
+    });
+
+    describe('that only reads, and was prepared before the start', () => {
+      type Read = { execute(): Promise<{ quantity: number | null }[]> };
+      const prepareRead = (db: NodePgDatabase): Read => db.select().from(stock).prepare('read');
+      const quantityBy = async (read: Read) => Number((await read.execute())[0].quantity);
+      const addOne = async (db: NodePgDatabase, read: Read) =>
+        db.update(stock).set({ quantity: (await quantityBy(read)) + 1 });
+
+      /** The call must add two. With Drizzle 1.0, which hides the pool of a statement, it must store nothing. */
+      async function expectRightOrRefused(early: object, call: Promise<unknown>): Promise<void> {
+        const outcome = await call.then(() => 'stored', String);
+        expect([outcome, await quantityOf(bench)]).toEqual(
+          'client' in early ? ['stored', 2] : [expect.stringContaining('when you first use it'), 0],
+        );
+      }
+
+      type Wrap = (db: NodePgDatabase, work: () => Promise<unknown>) => Promise<unknown>;
+      const directly: Wrap = (_db, work) => work();
+      const inSavepoint: Wrap = (db, work) => db.transaction(work);
+
+      it.each<[string, Wrap, Wrap]>([
+        ['a write', directly, directly],
+        ['a write in a savepoint', inSavepoint, directly],
+        ['a write around its savepoint', directly, inSavepoint],
+        ['a write, if its error is caught', directly, (_db, work) => work().catch(() => undefined)],
+      ])('never misses %s', async (_, first, second) => {
+        const db = open();
+        const early = prepareRead(db);
+        const { locked } = await start(db);
+        const call = locked(async () => {
+          for (const wrap of [first, second]) await wrap(db, () => addOne(db, early));
+        });
+        await expectRightOrRefused(early, call);
+      });
+
+      it("never misses the write of an earlier call in the application's transaction", async () => {
+        const db = open();
+        const early = prepareRead(db);
+        const { locked } = await start(db);
+        const add = () => locked(() => addOne(db, early));
+        await expectRightOrRefused(
+          early,
+          db.transaction(() => add().then(add)),
+        );
+      });
+
+      it('never misses a write on a replica', async () => {
+        const replica = open();
+        const db = (isPostgres ? withReplicas : (withMysqlReplicas as never))(open(), [replica]);
+        const early = prepareRead(db);
+        const { locked } = await start(db);
+        await expectRightOrRefused(
+          early,
+          locked(() => addOne(db, early).then(() => addOne(db, early))),
+        );
+      });
+
+      if (!isPostgres)
+        it('never misses a write by iterator()', async () => {
+          const db = open();
+          const early = (db as unknown as MySql2Database).select().from(MYSQL_STOCK).prepare();
+          const read = { execute: () => Array.fromAsync(early.iterator()) };
+          const { locked } = await start(db);
+          await expectRightOrRefused(
+            early,
+            locked(() => addOne(db, read).then(() => addOne(db, read))),
+          );
+        });
+
+      it('runs wherever it can miss no write', async () => {
+        const [db, second] = [open(), open()];
+        const [early, ofSecond] = [prepareRead(db), prepareRead(second)];
+        const { locked } = await start(db);
+        const seen = [await quantityBy(early)];
+        await locked(async () => {
+          seen.push(await quantityBy(early));
+          await db
+            .transaction((tx) => update(tx).then(() => Promise.reject(DECLINED)))
+            .catch(() => undefined);
+          seen.push(await quantityBy(early));
+          await update(db);
+          seen.push(await outsideLocks(() => quantityBy(early)), await quantityBy(ofSecond));
+        });
+        await locked(() => addOne(db, early).then(() => addOne(db, early)), false);
+        expect([...seen, await quantityBy(early)]).toEqual([0, 0, 0, 0, 0, 9]);
+      });
+
+      it('sees the write once it is prepared on first use, as the error advises', async () => {
+        const db = open();
+        const { locked } = await start(db);
+        let read: Read | undefined;
+        const add = () => addOne(db, (read ??= prepareRead(db)));
+        for (let call = 0; call < 2; call += 1) await locked(() => add().then(add));
+        expect(await quantityOf(bench)).toBe(4);
+      });
     });
 
     if (isPostgres) {

@@ -144,12 +144,20 @@ function recordOrigins(ofSessions: object): void {
  * Whether a statement was prepared by the client with this session, or by one of its transactions. Both the dialect and the pool are
  * compared, because two clients may share a pool, and a copy of a session may have another pool.
  */
-function comesFrom(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
+function comesFrom(statement: Statement, session: Session): boolean {
+  const { client: pool, dialect } = session;
   const origin = statement[ORIGIN];
   if (!isPool(pool)) return false;
+  if (isPreparedBy(statement, session)) return true;
+  return origin?.dialect === dialect && !isPool(origin.client) && pools.get(dialect) === pool;
+}
+
+/** Whether a statement was prepared by the client with this session, outside any transaction. */
+export function isPreparedBy(statement: Statement, { client: pool, dialect, logger }: Session): boolean {
+  const origin = statement[ORIGIN];
   // `origin`, the session that prepared the statement, is unknown if the statement is older than the library's patch. The client is then
   // recognized by its logger and its pool. In Drizzle 1.0, only the logger can be compared, because a statement hides its pool.
   if (origin === undefined)
     return statement.logger === logger && ((statement as Partial<Statement>).client ?? pool) === pool;
-  return origin.dialect === dialect && (isPool(origin.client) ? origin.client : pools.get(dialect)) === pool;
+  return origin.dialect === dialect && origin.client === pool;
 }
