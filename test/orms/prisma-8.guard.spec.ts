@@ -1,6 +1,7 @@
 /** What only Prisma 8 has. The suites of all clients, such as `test/contract/transactions`, have the rest. */
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
-import type { SqlMiddleware } from '@prisma/orm-postgres/family-runtime';
+import { withTransaction, type SqlMiddleware } from '@prisma/orm-postgres/family-runtime';
+import { orm } from '@prisma/orm-postgres/orm-client';
 import { afterCommit, DistributedLock, outsideLocks, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { prismaTransactions } from 'nestjs-distributed-lock/prisma';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -574,6 +575,181 @@ it('rejects a write of a locked method on a connection of its own', async () => 
   });
   await expect(call).rejects.toThrow('it would run outside the transaction');
   expect(await idsOf('Stock')).toEqual([1]);
+});
+
+describe.each([true, false])('withTransaction(), with transaction: %s', (transaction) => {
+  async function open() {
+    const app = await start(connect(), transaction ? {} : { transactions: undefined });
+    const { db } = app;
+    return {
+      ...app,
+      run: <T>(work: () => PromiseLike<T> | T) =>
+        app.locks.run('stock', async () => await work(), { transaction }),
+      begin: <T>(work: (on: Queries, tx: unknown) => Promise<T>) =>
+        withTransaction(db.runtime(), (tx) =>
+          work({ orm: orm({ runtime: tx, context: db.context }) } as Queries, tx),
+        ),
+    };
+  }
+
+  it('keeps a lock until its commit, so that a write after the locked read is not lost', async () => {
+    const { begin, run, isHeld } = await open();
+    const addOne = async (on: Queries) => {
+      const stock = on.orm.public.Stock.where({ id: 1 });
+      const { quantity } = (await run(() => stock.first())) ?? {};
+      await sleep(20);
+      await stock.updateFirst({ quantity: Number(quantity) + 1 });
+    };
+    await times(4, () => begin(addOne));
+    expect([await quantityOf(bench), isHeld('stock')]).toEqual([4, false]);
+  });
+
+  it('lets a method without a transaction of its own write through the tx that it gets', async () => {
+    const { begin, shop, isHeld } = await open();
+    const isKept = await begin((on, tx) => shop.sell(() => sell(on, 1), tx).then(() => isHeld('stock')));
+    expect([isKept, await idsOf('Sale')]).toEqual([true, [1]]);
+  });
+
+  it('runs afterCommit() only after its own commit, and releases its lock after a rollback', async () => {
+    const { begin, run, isHeld } = await open();
+    const receipts: string[] = [];
+    const send = (name: string) => afterCommit(() => receipts.push(name));
+    await caught(begin(async () => run(() => send('locked')).then(fails)));
+    expect(isHeld('stock')).toBe(false);
+    await begin(async () => {
+      await caught(begin(async () => (send('inner'), fails())));
+      send('outer');
+      await nextTurn();
+      expect(receipts).toEqual([]);
+    });
+    await eventually('the receipt', () => receipts.length > 0);
+    expect(receipts).toEqual(['outer']);
+  });
+
+  it('keeps no lock of its caller, of outsideLocks(), or of code after a transaction without a callback', async () => {
+    const { db, begin, run, isHeld } = await open();
+    const [hasBegun, mayEnd] = [gate(), gate()];
+    const isKept = () => run(() => 0).then(() => isHeld('stock'));
+    const beside = begin(() => (hasBegun.open(), mayEnd.passed));
+    const seen = [await hasBegun.passed.then(isKept)];
+    mayEnd.open();
+    seen.push(await beside.then(() => begin(() => outsideLocks(isKept))));
+    const connection = await db.runtime().connection();
+    const manual = await connection.transaction();
+    seen.push(await isKept());
+    await manual.rollback().finally(() => connection.release());
+    expect(seen).toEqual([false, false, false]);
+  });
+
+  it('stores nothing if its lock is lost before the commit', async () => {
+    const { begin, run, lose } = await open();
+    const work = (on: Queries) =>
+      run(() => 0)
+        .then(() => sell(on, 1))
+        .then(() => lose('stock'));
+    await expect(begin(work)).rejects.toMatchObject({ cause: { code: 'LOCK_LOST' } });
+    expect(await idsOf('Sale')).toEqual([]);
+  });
+
+  it('releases its lock at its timeout', async () => {
+    const { db, shop, isHeld } = await open();
+    const mayEnd = gate();
+    const work = () => shop.sell(() => 0).then(() => mayEnd.passed);
+    expect(await caught(withTransaction(db.runtime(), work, { timeout: 300 }))).toBe(
+      'RUNTIME.TRANSACTION_TIMEOUT',
+    );
+    await eventually('the release', () => !isHeld('stock'));
+    mayEnd.open();
+  });
+
+  it('rejects a call that gets the tx of a client which is no provider', async () => {
+    const { shop } = await open();
+    const call = withTransaction(connect().runtime(), (tx) => shop.sell(() => 0, tx));
+    await expect(call).rejects.toThrow("whose commit the library can't see");
+  });
+});
+
+it("throws Prisma's own error if a migration has outdated a prepared statement, as db.transaction() does", async () => {
+  const { db, locked } = await start(connect({ poolOptions: { max: 1 } }));
+  await bench.dataSource.query('CREATE TABLE migrated (id int)');
+  const prepared = await db.prepare({}, () => db.raw.sql`SELECT id FROM migrated`.affectedCount().build());
+  const read = () => caught(locked(() => prepared.execute(db.runtime(), {})));
+  const before = await read();
+  await bench.dataSource.query('ALTER TABLE migrated ALTER id TYPE bigint');
+  expect([before, await read(), await read()]).toEqual(['fine', 'DRIVER.PREPARE_FAILED', 'fine']);
+});
+
+describe('a later version of Prisma', () => {
+  type Members = Record<string, (...args: unknown[]) => unknown>;
+  const runtimeOf = (db: Prisma8) => db.runtime() as unknown as Members;
+  const driverOf = (db: Prisma8) => runtimeOf(db)['driver'] as unknown as Members;
+  const INSERT = { sql: 'INSERT INTO "Sale" VALUES (2, 1)' };
+
+  it.each([
+    ['one statement', INSERT],
+    ['a list of statements', [INSERT]],
+  ])('fails a locked call whose driver sends %s by an unknown method', async (_, argument) => {
+    const db = connect();
+    const driver = driverOf(db);
+    const execute = driver['execute'].bind(driver);
+    const later = { sendLater: (given: unknown) => execute([given].flat()[0]) };
+    Object.setPrototypeOf(
+      driver,
+      Object.setPrototypeOf(later, Object.getPrototypeOf(driver) as object) as object,
+    );
+    const { locked } = await start(db);
+    const send = async () => await driver['sendLater'](argument);
+    await expect(locked(() => sell(db, 1).then(() => caught(send())))).rejects.toThrow(
+      "driver's sendLater()",
+    );
+    expect(await idsOf('Sale')).toEqual([]);
+    await locked(() => outsideLocks(send));
+    expect(await idsOf('Sale')).toEqual([2]);
+  });
+
+  it('can explain a statement in a locked call, and use a new method that sends none', async () => {
+    const db = connect();
+    Object.assign(driverOf(db), { describe: () => 'a pool' });
+    const { locked } = await start(db);
+    const driver = driverOf(db);
+    const seen = await locked(() =>
+      Promise.all([driver['explain'](INSERT), driver['describe']({ full: true })]),
+    );
+    expect(seen).toEqual([{ rows: [expect.anything()] }, 'a pool']);
+  });
+
+  it.each(['query', 'execute', 'acquireConnection'])('does not start without driver.%s', async (name) => {
+    const db = connect();
+    Object.assign(driverOf(db), { [name]: undefined });
+    await expect(start(db)).rejects.toThrow(`This version of Prisma has no runtime().driver.${name},`);
+  });
+
+  it("does not start without the client's stack", async () => {
+    const db = connect();
+    Reflect.deleteProperty(db, 'stack');
+    await expect(start(db)).rejects.toThrow('This version of Prisma has no stack,');
+  });
+
+  it.each(['acceptsChildren', 'adopt'])("fails a locked call without an activity's %s", async (name) => {
+    const db = connect();
+    const begin = runtimeOf(db)['ea_beginTransactionOn'].bind(db.runtime());
+    runtimeOf(db)['ea_beginTransactionOn'] = async (...args) => {
+      const begun = (await begin(...args)) as { stack: { top: { activity: object } } };
+      Object.assign(begun.stack.top.activity, { [name]: undefined });
+      return begun;
+    };
+    const { locked } = await start(db);
+    await expect(locked(() => sell(db, 1))).rejects.toThrow(`has no stack.top.activity.${name},`);
+  });
+
+  it("fails a locked call without a route's scope, even if the method catches the error", async () => {
+    const db = connect();
+    const routeOf = runtimeOf(db)['queryableRoute'].bind(db.runtime());
+    runtimeOf(db)['queryableRoute'] = (...args) => ({ ...(routeOf(...args) as object), scope: undefined });
+    const { locked } = await start(db);
+    await expect(locked(() => caught(nestedWrite(db, 2, [20])))).rejects.toThrow('has no route.scope,');
+    expect(await idsOf('Stock')).toEqual([1]);
+  });
 });
 
 describe('the setup', () => {
