@@ -5,7 +5,7 @@ import { deadLinksOf, manualIn } from '../docs/links.js';
 import { snippetsOf } from '../docs/page.js';
 import type { Consumer, Format, FurtherServer, Installer, Resolution } from './consumers.js';
 import { ROOT } from './packed-library.js';
-import { generatePrismaClient, generateRustClients } from './prisma-client.js';
+import { copyPrisma8Client, generatePrismaClient, generateRustClients } from './prisma-client.js';
 import { endingOf, type Program, run } from './program.js';
 import provideAll from '../support/servers/provide-all.js';
 
@@ -194,6 +194,7 @@ export class ConsumerProject {
     mkdirSync(folder);
     if (format === 'ESM') writeFileSync(join(folder, 'package.json'), '{ "type": "module" }\n');
     cpSync(join(__dirname, `consumer/${this.consumer.play}.play.ts`), join(folder, 'play.ts'));
+    if (this.consumer.play === 'prisma-8') copyPrisma8Client(folder);
     writeFileSync(join(folder, 'main.ts'), MAIN);
     writeFileSync(join(folder, 'play.jest.ts'), JEST);
     for (const [page, files] of Object.entries(this.consumer.examples ?? {})) {

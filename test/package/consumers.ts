@@ -6,6 +6,7 @@ export type Play =
   | 'old-packages'
   | 'events'
   | 'clients'
+  | 'prisma-8'
   | 'rust-engine'
   | 'old-mikro-orm'
   | 'old-mysql'
@@ -172,6 +173,16 @@ function withClients(
   };
 }
 
+const PRISMA_8: Consumer = {
+  name: 'Prisma 8',
+  play: 'prisma-8',
+  formats: ['ESM'],
+  resolutions: [NODENEXT],
+  dependencies: { ...NEST_12, '@prisma/orm-postgres': '^8.0.0', pg: '^8.0.0', ioredis: '^6.0.0' },
+  without: [...NO_TYPEORM, '@prisma/client'],
+  examples: { 'docs/orms/prisma.md#8': ['db.module.ts', 'db-locks.ts', 'db-stock.service.ts'] },
+};
+
 /** An application whose lock file is some years old. */
 function withOlder(
   name: string,
@@ -305,6 +316,7 @@ export const CONSUMERS: readonly Consumer[] = [
   withEvents(12, NEST_12),
   withClients(6, '^0.36.0', NEST_11, 'CommonJS'),
   withClients(7, '^0.45.0', NEST_12, 'ESM'),
+  PRISMA_8,
   ...OLDER_NEIGHBOURS,
   EVERYTHING,
   { ...EVERYTHING, name: 'Nest 12, from git', fromGit: true, resolutions: [NODENEXT], without: NO_SHOP },

@@ -1,7 +1,15 @@
-import { readFileSync, writeFileSync } from 'node:fs';
+import { cpSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { blocksOf } from '../docs/page.js';
 import { run } from './program.js';
+
+/**
+ * Gives a project the tests' client of Prisma 8, as `prisma/db.ts`. Prisma's CLI could emit one, but it runs only beside the very version
+ * of Prisma that it pins, which may not be the newest.
+ */
+export function copyPrisma8Client(folder: string): void {
+  cpSync(join(__dirname, '../support/prisma/prisma'), join(folder, 'prisma'), { recursive: true });
+}
 
 /** Generates a project's client with its own Prisma, which thereby validates the manual's models. */
 export async function generatePrismaClient(folder: string, version: string): Promise<void> {
