@@ -1,10 +1,9 @@
 /**
  * Rejects an **early read** once its locked call has written. That is a read of Drizzle 1.0 that was prepared before the library patched
  * the client, as in a constructor. Its pool is hidden in a closure, so it can't be moved into the call's transaction, and would return the
- * rows from before the call's writes. The guard in `stray-writes.ts` rejects such a statement if it writes.
+ * rows from before the call's writes. If such a statement writes, `stray-writes.ts` rejects it even as the call's first write.
  */
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { effectOf } from '../../sql/statement-effects.js';
 import type { Level } from '../../transactions/state/transaction-level.js';
 import { processGlobal } from '../../utils/process-global.js';
 import { isFirstPatch, wrapMethod } from '../../utils/wrap-method.js';
@@ -50,9 +49,8 @@ function refusalOf(statement: OpenStatement): Error | undefined {
     const tx = isPreparedBy(statement, session) ? layer.joined() : undefined;
     const transaction = tx && linkOf(tx).transaction;
     if (transaction?.isOpen !== true || !seesWrites(transaction.level.effective)) continue;
-    if (effectOf(statement.query.sql) === 'rows') return undefined;
     const refusal = new LockConfigurationError(
-      `A prepared read was refused, because it would run outside the ${transaction.name}, and miss the rows that were written there. ` +
+      `A prepared statement was refused, because it would run outside the ${transaction.name}, and miss the rows written there. ` +
         'With Drizzle 1.0, a statement that is prepared before the application has started cannot join a transaction. Prepare it when ' +
         "you first use it, as in: this.read ??= this.db.select().from(…).prepare('read'). " +
         'If it need not see those rows, run it in outsideLocks().',
