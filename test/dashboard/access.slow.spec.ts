@@ -101,7 +101,7 @@ describe.each([ExpressAdapter, FastifyAdapter])('the live page with %p', (Adapte
 
   it('looks for a job whose keys together are longer than a key may be', async () => {
     await start({ guards: 'none' });
-    expect(await statusOf(`locks/lock?key=${'a'.repeat(600)}+${'b'.repeat(600)}`)).toBe(404);
+    expect(await statusOf(`locks/lock?key=${'a'.repeat(600)}+${'b'.repeat(600)}`)).toBe(200);
   });
 
   it('answers bad input with 400, and releases nothing', async () => {

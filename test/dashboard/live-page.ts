@@ -1,7 +1,7 @@
 import type { INestApplication, Provider } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { ScheduleModule } from '@nestjs/schedule';
-import { LockModule, type LockStrategyFactory } from 'nestjs-distributed-lock';
+import { LockModule, type LockModuleOptions, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { LockDashboardModule } from 'nestjs-distributed-lock/dashboard';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
@@ -91,9 +91,13 @@ export class LivePage {
     return this.startWith(factories[this.strategy](), ...providers);
   }
 
-  async startWith(strategy: LockStrategyFactory, ...providers: Provider[]): Promise<INestApplication> {
+  startWith(strategy: LockStrategyFactory, ...providers: Provider[]): Promise<INestApplication> {
+    return this.startWithOptions({ strategy }, ...providers);
+  }
+
+  async startWithOptions(options: LockModuleOptions, ...providers: Provider[]): Promise<INestApplication> {
     const imports = [
-      LockModule.forRoot({ strategy }),
+      LockModule.forRoot(options),
       LockDashboardModule.forRoot({ guards: 'none', release: true }),
       LockDashboardModule.forRoot({ guards: 'none', path: 'viewer' }),
       ScheduleModule.forRoot(),

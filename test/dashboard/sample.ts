@@ -55,7 +55,7 @@ export const OVERVIEW: Overview = {
         ...holds('worker-2', [824, 800], [744, 718], [554, 531], [435, 407], [372, 0]),
         ...holds('worker-3', [852, 835], [702, 679], [625, 605], [467, 451]),
       ].sort((a, b) => b.from - a.from),
-      usualHold: 21 * SECOND,
+      holdTime: { kind: 'usual', time: 21 * SECOND },
       turnedAway: 11,
     }),
     lane({
@@ -86,7 +86,7 @@ export const OVERVIEW: Overview = {
         () => 0,
         (step) => (step < 57 ? 0 : 3 + noise(step, 5)),
       ),
-      usualHold: 2 * SECOND,
+      holdTime: { kind: 'usual', time: 2 * SECOND },
       turnedAway: 63,
     }),
     lane({
@@ -103,7 +103,7 @@ export const OVERVIEW: Overview = {
         (step) => (step < 68 ? 0 : Math.min(31, 10 + (step - 68) * 2.6) - noise(step, 3)),
       ),
       rate: 12,
-      usualHold: 110,
+      holdTime: { kind: 'usual', time: 110 },
       turnedAway: 2,
     }),
   ],
@@ -186,7 +186,7 @@ export const LOCK: LockDetails = {
   siblings: [
     {
       key: 'import:contoso',
-      usualHold: 19 * SECOND,
+      holdTime: { kind: 'usual', time: 19 * SECOND },
       holds: holds(
         'worker-1',
         ...[
@@ -207,7 +207,7 @@ export const LOCK: LockDetails = {
     },
     {
       key: 'import:fabrikam',
-      usualHold: 24 * SECOND,
+      holdTime: { kind: 'usual', time: 24 * SECOND },
       holds: holds(
         'worker-2',
         ...[
@@ -224,7 +224,7 @@ export const LOCK: LockDetails = {
     },
     {
       key: 'import:adatum',
-      usualHold: 20 * SECOND,
+      holdTime: { kind: 'usual', time: 20 * SECOND },
       holds: holds(
         'worker-3',
         ...[

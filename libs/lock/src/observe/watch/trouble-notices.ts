@@ -13,6 +13,7 @@ import type { CallList, TrackedLock, LockTracker } from '../../core/diagnostics/
 import { LOST_WEIGHT, MAY_BE_STUCK_WEIGHT, WANTED_WEIGHT, weightOfHold } from './key-ranking.js';
 import { callMatcher } from './model/key-search.js';
 import { sum } from './model/lock-view.js';
+import { countByMethod, readable } from './model/waiter-groups.js';
 import { isLeader, ProcessReport } from './process-report.js';
 import {
   matchesShape,
@@ -21,6 +22,7 @@ import {
   type AgedCall,
   type KeyReport,
   type KeysAnswer,
+  type MethodCount,
   type Question,
   type Summary,
   type WaiterReport,
@@ -89,15 +91,17 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
     unreportedHolds: isListed ? undefined : new Set(holders.map(keyOf)).difference(keys).size || undefined,
     hasDroppedKeys: wanted.some((key) => !keys.has(key)) || undefined,
   };
-  const answer = new ProcessReport(calls, strategy).keys({ about: 'keys', keys: [...keys], siblings: false });
+  const question: Question = { about: 'keys', keys: [...keys], siblings: false };
+  const answer = new ProcessReport(calls, strategy).keys(question, undefined, MAX_CALLS);
   return answer.keys.map(({ waiters: named, past, turnedAway, steps, ...report }) => {
     const template = history.templates.get(report.template ?? '');
     const brief: KeyReport = {
       ...report,
-      waiters: named.slice(0, MAX_CALLS).map((call) => ({ ...call, holds: call.holds.slice(0, MAX_CALLS) })),
+      waiters: named.map((call) => ({ ...call, holds: call.holds.slice(0, MAX_CALLS) })),
       past: past.slice(-MAX_CALLS),
       isComplete: true,
       turnedAway: turnedAway.slice(-1),
+      moreTurnedAway: countByMethod(turnedAway.slice(0, -1), ({ label, from }) => ({ label, age: from })),
       steps: { taken: [], waited: [], turnedAway: [sum(steps?.turnedAway ?? [])] },
       normalHold: usualDuration(template?.holds.pairs(), template?.isJob === true ? 0 : 1),
     };
@@ -204,11 +208,14 @@ function weightOf({ holders, waiters, turnedAway, lost, starves, waiterStarves }
 
 function addAge(report: KeyReport, age: number): KeyReport {
   const older = (call: AgedCall): AgedCall => ({ ...call, from: call.from + age, to: call.to + age });
+  const olderCalls = (calls: MethodCount): MethodCount => ({ ...calls, age: calls.age + age });
   return {
     ...report,
     isNotice: true,
     holders: report.holders.map((holder) => ({ ...holder, held: holder.held + age })),
     waiters: report.waiters.map((waiter) => ({ ...waiter, waited: waiter.waited + age })),
+    moreWaiters: readable(report.moreWaiters).map(olderCalls),
+    moreTurnedAway: readable(report.moreTurnedAway).map(olderCalls),
     past: report.past.map(older),
     turnedAway: report.turnedAway.map(older),
     lost: report.lost && older(report.lost),

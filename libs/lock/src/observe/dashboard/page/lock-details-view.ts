@@ -7,6 +7,8 @@ import {
   clock,
   count,
   duration,
+  formerHolderText,
+  holdTimeText,
   isHolderStuck,
   isUrgent,
   limitText,
@@ -49,6 +51,8 @@ const ROW_HEIGHT = 28;
 
 /** The headline of a lock's page. If a job takes the lock, the headline is about the job, unless the lock itself is stuck or lost. */
 export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockDetails): Headline {
+  if (lane.formerHolder !== undefined && lane.trouble === undefined)
+    return formerHolderHeadline(lane.key, lane.formerHolder);
   const state: Headline =
     mayBeHeld === true && lane.trouble === undefined
       ? { mood: 'waiting', answer: `${lane.key} is not held by this server`, rest: '' }
@@ -59,6 +63,11 @@ export function lockHeadline({ lane, jobs = [], mayBeHeld }: LockDetails): Headl
   const loss = lane.trouble === 'lost' || lane.lostBy?.isRunning ? lossText(lane) : '';
   const rest = sentences([starvation?.answer, loss]) ?? '';
   return rest === '' ? headline : { ...headline, answer: `${headline.answer}.`, rest };
+}
+
+/** The headline in place of "is free" while the call that had the lock may still be running. */
+export function formerHolderHeadline(key: string, call: NonNullable<LockRow['formerHolder']>): Headline {
+  return { mood: 'waiting', answer: `${key} has no holder.`, rest: `${formerHolderText(call)}.` };
 }
 
 export function lockIntroduction(
@@ -109,9 +118,9 @@ function nextStep({ lane, releasedBy }: LockDetails): TemplateResult | typeof no
   return html`<p>To release it, use <code>${step}</code> with the key <code>${lane.key}</code>.</p>`;
 }
 
-function holderSentence({ trouble, holders, holds, usualHold }: LockRow): TemplateResult {
+function holderSentence({ trouble, holders, holds, holdTime }: LockRow): TemplateResult {
   const [holder] = holders;
-  const usually = usualHold === undefined ? '' : ` It usually takes ${duration(usualHold)}.`;
+  const usually = holdTime === undefined ? '' : ` ${holdTimeText(holdTime, 'sentence')}.`;
   if (holder === undefined) return html`It has no holder.${usually}`;
   const { held, process } = holder;
   const { host, name = host } = process;
@@ -181,14 +190,14 @@ export function lockCard({ lane, queue, moreQueued, siblings, coverage }: LockDe
     )}
     ${siblings.length === 0 ? nothing : heading(`Other keys of ${lane.template ?? lane.key}`)}
     ${siblings.map(
-      ({ key, holds, usualHold }) =>
+      ({ key, holds, holdTime }) =>
         html`<div class="row sibling">
           <span class="name" title=${key}>${ownPart(key, lane.template)}</span>
           ${timelineCell(
             holds.map((hold) => bar(hold, { top: 8, height: 12, class: classOf(hold, 'usual') })),
             ROW_HEIGHT,
           )}
-          <span class="who second">usually ${duration(usualHold)}</span>
+          <span class="who second">${holdTimeText(holdTime)}</span>
         </div>`,
     )}
   </section>`;
@@ -258,13 +267,11 @@ function holderNow({ held, process, remaining }: ListedHolder, trouble: LockRow[
  * Draws how often a lock was taken over time, as a column chart. It is used for a lock that was taken too often to give each call its own
  * bar, as {@link holderRows} does.
  */
-function crowdedRow({ activity: steps, usualHold }: LockRow, servers: string): TemplateResult {
+function crowdedRow({ activity: steps, holdTime }: LockRow, servers: string): TemplateResult {
   return html`<div class="row sibling">
     <span class="name">${servers}</span>
     ${timelineCell(activity(steps, { height: 52, line: 25.5, above: 20, below: 19, class: 'hold' }), 52)}
-    <span class="who second"
-      >${usualHold === undefined ? nothing : `usually held ${duration(usualHold)}`}</span
-    >
+    <span class="who second">${holdTimeText(holdTime)}</span>
   </div>`;
 }
 
@@ -324,7 +331,7 @@ export function releaseDialog(
 /** The lock's state as plain text, for the button "Copy as text". */
 export function lockText(details: LockDetails, now: number): string {
   const { lane, jobs = [], queue, moreQueued } = details;
-  const usually = lane.usualHold === undefined ? '' : `, usually ${duration(lane.usualHold)}`;
+  const usually = lane.holdTime === undefined ? '' : `, ${holdTimeText(lane.holdTime)}`;
   const holders = lane.holders.map((holder) => {
     const { process, held, trace, token } = holder;
     const pid = process.pid === 0 || process.name !== undefined ? '' : ` (process ${process.pid})`;

@@ -1,5 +1,5 @@
 import { render } from 'lit-html';
-import type { LockDetails, Overview } from '../../watch/model/dashboard.types.js';
+import type { LockDetails, Overview, UnusedLock } from '../../watch/model/dashboard.types.js';
 import { callText } from '../../watch/model/formatting.js';
 import { drawKeepingFocus } from './keyboard-focus.js';
 import {
@@ -54,11 +54,11 @@ let timer = 0;
 let lastSearch = state.route.search;
 
 function update(change: Partial<PageState>): void {
-  const { lock } = state.route;
+  const shown = typeof state.lock === 'object' ? state.lock.lane : undefined;
   const now = Date.now();
   state = { ...state, ...('notice' in change && { noticeUntil: now + NOTICE_DURATION_MS }), ...change, now };
   if (now > (state.noticeUntil ?? 0)) state = { ...state, notice: undefined };
-  const left = lock && state.route.lock === undefined ? lockAddress(lock.key, lock.strategy) : undefined;
+  const left = shown && state.route.lock === undefined ? lockAddress(shown.key, shown.strategy) : undefined;
   const { title, mood, body } = viewOf(state, actions);
   // A hidden or paused page doesn't poll, so its title must not go on saying that nothing is stuck.
   document.title = document.hidden || state.isPaused ? 'Locks (paused)' : title;
@@ -123,14 +123,12 @@ async function fetchState(
     // A redirect means that an authenticating proxy is sending the visitor to its login page.
     const isRedirected = response.type === 'opaqueredirect';
     if (isRedirected || response.status === 401 || response.status === 403) return { fault: 'signed out' };
-    if (response.status === 404 && lock !== undefined)
-      return { lock: 'gone', fault: undefined, lockAt: Date.now() };
     if (INVALID_URL_STATUSES.includes(response.status))
       return { fault: 'refused', refusal: await reasonOf(response) };
     if (!response.ok) return { fault: 'no answer' };
     return lock === undefined
       ? withOverview((await response.json()) as Overview)
-      : withLock((await response.json()) as LockDetails);
+      : withLock((await response.json()) as LockDetails | UnusedLock);
   } catch {
     return { fault: 'no answer' };
   }
@@ -146,11 +144,19 @@ function withOverview(overview: Overview): Partial<PageState> {
   return { overview, lockRows: rows, rowOrder, fault: undefined, overviewAt: Date.now() };
 }
 
-function withLock(lock: LockDetails): Partial<PageState> {
+function withLock(lock: LockDetails | UnusedLock): Partial<PageState> {
+  if ('isUnused' in lock) return { lock: 'gone', fault: undefined, lockAt: Date.now() };
   if (!lock.store.isAvailable && state.lock !== undefined && state.lock !== 'gone') {
     return { lock: { ...state.lock, store: lock.store }, fault: undefined };
   }
-  return { lock, fault: undefined, lockAt: Date.now() };
+  const releasedCall = lock.lane.lostBy === undefined ? state.releasedCall : undefined;
+  const formerHolder = lock.lane.formerHolder ?? (lock.lane.holders.length === 0 ? releasedCall : undefined);
+  return {
+    lock: { ...lock, lane: { ...lock.lane, formerHolder } },
+    releasedCall,
+    fault: undefined,
+    lockAt: Date.now(),
+  };
 }
 
 /** Reads the reason from an error response. A proxy or an exception filter may have sent a body in any format. */
@@ -209,7 +215,9 @@ async function release(): Promise<void> {
   // Hide the release button, because a second click could release the next holder. Also resume a paused page, so that the result is
   // visible.
   update({ notice: 'Releasing …', isReleasing: false, isPaused: false, releasedToken: holder.token });
+  const { route } = state;
   let isGone = false;
+  let releasedCall: PageState['releasedCall'];
   let notice = 'The server did not answer. Check whether the lock was released.';
   try {
     const response = await fetch(addressOf('release'), {
@@ -224,14 +232,19 @@ async function release(): Promise<void> {
       readonly message?: string;
     };
     isGone = ['released', 'changed', 'free'].includes(outcome);
-    notice =
-      outcome === 'released'
-        ? `Released the lock of ${callText(holder)}.`
-        : (OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`);
+    if (outcome === 'released') {
+      notice = `Released the lock of ${callText(holder)}.`;
+      releasedCall = holder;
+    } else if (response.status < 500) {
+      // A status from 500 on, such as a proxy's timeout, may have come after the release.
+      notice = OUTCOMES[outcome] ?? `Not released: ${message ?? response.status}`;
+    }
   } catch {
     // The default `notice` already says that the server did not respond.
   }
-  update(isGone ? { notice } : { notice, releasedToken: undefined });
+  // The visitor may have opened another lock meanwhile.
+  if (state.route !== route) releasedCall = undefined;
+  update(isGone ? { notice, releasedCall } : { notice, releasedToken: undefined });
   void poll();
 }
 
@@ -250,6 +263,7 @@ function applyRoute(delay = 0): void {
     isPaused: false,
     isReleasing: false,
     releasedToken: undefined,
+    releasedCall: undefined,
     rowOrder: undefined,
     fault: state.fault === 'refused' ? undefined : state.fault,
     ...(isSameLock ? {} : { lock: undefined, lockAt: undefined, hasNavigated: true }),

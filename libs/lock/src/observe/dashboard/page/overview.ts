@@ -12,6 +12,8 @@ import {
   callerOf,
   callText,
   duration,
+  formerHolderText,
+  holdTimeText,
   isUrgent,
   onHost,
   rate,
@@ -82,7 +84,7 @@ function axis(turnsAway: boolean): TemplateResult {
 
 /** Renders the lock with the most serious trouble in expanded form, with a row for each holder and for each method that waits. */
 function expandedLock(lane: LockRow): TemplateResult {
-  const { key, strategy, holders, holds, waiters, trouble, usualHold } = lane;
+  const { key, strategy, holders, holds, waiters, trouble, holdTime } = lane;
   const [{ trace } = {}] = holders;
   const past = holds
     .filter(({ to }) => to > 0)
@@ -102,7 +104,7 @@ function expandedLock(lane: LockRow): TemplateResult {
       </span>
       <span class="held">
         <b class="${className}-text">${holder.held === undefined ? nothing : duration(holder.held)}</b>
-        ${usualHold === undefined ? nothing : html`<span class="second">usually ${duration(usualHold)}</span>`}
+        ${holdTime === undefined ? nothing : html`<span class="second">${holdTimeText(holdTime)}</span>`}
       </span>
     </div>`;
   };
@@ -158,8 +160,9 @@ function lossLine({ isReleased, lostBy }: LockRow): string {
     : `${isReleased === true ? 'released from' : 'lost by'} ${callText(lostBy)}`;
 }
 
-function holderLine({ trouble, holders: [holder] }: LockRow): string {
-  if (holder === undefined) return 'free';
+function holderLine({ trouble, holders: [holder], formerHolder, isUnchecked }: LockRow): string {
+  if (formerHolder !== undefined) return formerHolderText(formerHolder);
+  if (holder === undefined) return isUnchecked === true ? 'no holder found' : 'free';
   const isKnown = holder.label !== undefined || holder.process.pid !== 0;
   return `${trouble === 'lost' ? 'now ' : ''}${isKnown ? callerOf(holder) : 'held'}${onHost(holder.process)}`;
 }
@@ -187,6 +190,10 @@ function lockRow(lane: LockRow): TemplateResult {
   const loss = trouble !== 'lost' && lane.lostBy?.isRunning ? lossLine(lane) : '';
   const lines = [troubleLine(lane), loss, holderLine(lane)].filter(Boolean);
   const longest = waiters[0]?.waits[0];
+  const methods = waiters
+    .filter(({ count }) => waiting === 0 || count > 0)
+    .map(callerOf)
+    .join(', ');
   const className = trouble === 'stuck' ? 'stuck' : trouble === 'stuck behind' ? 'hatched' : 'hold';
   const bars = holds.map((hold) =>
     bar(hold, { top: 13.5, height: 12, class: hold.to === 0 ? className : classOf(hold, 'hold') }),
@@ -200,7 +207,7 @@ function lockRow(lane: LockRow): TemplateResult {
     ${timelineCell([activity(queue, { height: 52, line: 25.5, above: 14, below: 19, class: 'hold' }), isCrowded ? nothing : bars], 52)}
     <span class="who">
       ${peopleOf(waiting)}
-      ${waiting > 4 || waiters[0] === undefined ? nothing : html`<span class="label">${callerOf(waiters[0])}</span>`}
+      ${waiting > 4 || methods === '' ? nothing : html`<span class="label" title=${methods}>${methods}</span>`}
     </span>
     <span class="waited">${waitOf(longest)}</span>
     <span class="held">${held === undefined ? nothing : duration(held)}</span>
@@ -219,7 +226,7 @@ function templateRow(row: TemplateRow): TemplateResult {
     <span class="name">${templateName(row)}<span class="pace">${paceOf(row)}</span></span>
     ${timelineCell(drawing)}
     <span class="who">${peopleOf(waiting)}</span>
-    <span class="waited">${leader === undefined ? duration(wait) : nothing}</span>
+    <span class="waited">${leader === undefined && wait !== undefined ? duration(wait) : nothing}</span>
     <span class="held">${held === undefined ? nothing : duration(held)}</span>
     <span class="away">${turnedAway === 0 ? nothing : turnedAway.toLocaleString('en')}</span>
   </div>`;

@@ -11,7 +11,14 @@ import {
   type Headline,
 } from '../../watch/model/formatting.js';
 import { fitAxis, HATCHING, HISTORY_LIMIT, legend } from './timeline-drawing.js';
-import { isIdleJob, lockCard, lockHeadline, lockIntroduction, releaseDialog } from './lock-details-view.js';
+import {
+  formerHolderHeadline,
+  isIdleJob,
+  lockCard,
+  lockHeadline,
+  lockIntroduction,
+  releaseDialog,
+} from './lock-details-view.js';
 import { overviewCard } from './overview.js';
 import { receivedAtOf, type Actions, type PageState } from './state.js';
 
@@ -108,12 +115,15 @@ function overviewContent({ overview, lockRows, overviewAt = 0 }: PageState): Con
 }
 
 function lockContent(state: PageState, actions: Actions): Content {
-  const { route, lock } = state;
+  const { route, lock, releasedCall } = state;
   if (lock === undefined) return LOADING;
   if (lock === 'gone') {
-    const answer = `${route.lock?.key} is free.`;
+    const key = route.lock?.key ?? '';
     return {
-      headline: { mood: 'calm', answer, rest: 'The history has no call for it.' },
+      headline:
+        releasedCall === undefined
+          ? { mood: 'calm', answer: `${key} is free.`, rest: 'The history has no call for it.' }
+          : formerHolderHeadline(key, releasedCall),
       draw: (headline) => [headline, HISTORY_LIMIT],
     };
   }

@@ -1,10 +1,11 @@
 /** The state of the dashboard's page in the browser, the actions of a visitor, and the parsing of the URL's hash. */
+import type { ListedHolder } from '../../../contracts/lock-list.js';
 import type { LockRow, LockDetails, Overview } from '../../watch/model/dashboard.types.js';
 
 /** Which view the page shows: the overview, a search or one lock. It is parsed from the hash of the page's URL. */
 export interface Route {
-  /** Set if the page shows a single lock. */
-  readonly lock?: { readonly key: string; readonly strategy: string };
+  /** Set if the page shows a single lock. An address that was typed by hand may name no strategy, and the server then searches all. */
+  readonly lock?: { readonly key: string; readonly strategy?: string };
   readonly search: string;
 }
 
@@ -40,6 +41,11 @@ export interface PageState {
    * for each holder of a lock. The page uses it to hide the release button while the data still shows that call.
    */
   readonly releasedToken?: number;
+  /**
+   * The call whose lock the visitor has just released, until a server says what has become of that call. A server that can't be queried
+   * reports no young call, so only this page knows that the call may still be running.
+   */
+  readonly releasedCall?: ListedHolder;
 }
 
 /** What a visitor can do. */
@@ -61,7 +67,9 @@ export function readRoute(hash: string): Route {
   const wanted = new URLSearchParams(hash.replace(/^#/, ''));
   const key = wanted.get('lock');
   const search = wanted.get('find') ?? '';
-  return key === null ? { search } : { search, lock: { key, strategy: wanted.get('strategy') ?? 'default' } };
+  const strategy = wanted.get('strategy');
+  if (key === null) return { search };
+  return { search, lock: strategy === null ? { key } : { key, strategy } };
 }
 
 /** A unique id for a lock's row. It includes the strategy, because two strategies can have the same key. */
@@ -69,10 +77,8 @@ export function idOf({ strategy, key }: LockRow): string {
   return `${strategy} ${key}`;
 }
 
-export function lockAddress(key: string, strategy = 'default'): string {
-  const wanted = new URLSearchParams({ lock: key });
-  if (strategy !== 'default') wanted.set('strategy', strategy);
-  return `#${wanted.toString()}`;
+export function lockAddress(key: string, strategy: string): string {
+  return `#${new URLSearchParams({ lock: key, strategy }).toString()}`;
 }
 
 export function searchAddress(search: string): string {

@@ -4,7 +4,7 @@
  */
 
 import type { JobOutcome, JobStatus } from '../../../contracts/job-record.js';
-import type { ListedLock, ListedWaiter } from '../../../contracts/lock-list.js';
+import type { ListedHolder, ListedLock, ListedWaiter } from '../../../contracts/lock-list.js';
 
 /** A period of time. `from` and `to` say how many milliseconds ago it started and ended. A period that still goes on has `to: 0`. */
 export interface Span {
@@ -36,6 +36,8 @@ export interface Overview {
   readonly recentFailures?: number;
   /** For how many milliseconds the longest-waiting call has been waiting. */
   readonly longestWait: number;
+  /** The key for which that call waits. Absent if the call's process runs a release of the library that doesn't report the key. */
+  readonly longestWaitKey?: string;
   /** The locks that are in trouble, the worst first, and at most 20. */
   readonly troubled: readonly LockRow[];
   /** How many more locks are in trouble. */
@@ -92,11 +94,31 @@ export interface LockRow extends Omit<ListedLock, 'waiters'> {
    * only if the servers can't query each other, as with `sqlLock()`.
    */
   readonly isUnreported?: boolean;
+  /** True if no process has reported a holder, and the store has not confirmed that the lock is free. */
+  readonly isUnchecked?: boolean;
+  /**
+   * A call that its process reports as the holder, although the store says that the lock is free. Either the call has just ended, or it
+   * still runs and has not yet learned that its lock was released by force, or has expired.
+   */
+  readonly formerHolder?: Pick<ListedHolder, 'label' | 'method' | 'process'>;
+  readonly holdTime?: HoldTime;
   /** How many calls found the lock busy, and failed or were skipped. */
   readonly turnedAway: number;
 }
 
+/**
+ * For how many milliseconds a lock was held before.
+ * - `usual`: the median of this key's calls.
+ * - `last`: the time of this key's last call, because the key has too few calls for a median.
+ * - `similar keys`: the median of the key's template, such as `stock:<id>`, because the history has no call for this key.
+ */
+export interface HoldTime {
+  readonly kind: 'usual' | 'last' | 'similar keys';
+  readonly time: number;
+}
+
 export interface WaiterGroup {
+  /** The method. Absent for the calls whose method no process has reported. */
   readonly label?: string;
   readonly count: number;
   /** For how long each call of the group has waited, the longest first, at most 32. */
@@ -138,8 +160,8 @@ export interface TemplateRow {
   readonly waiting: number;
   readonly rate: number;
   readonly activity: Activity;
-  /** The 99th percentile of the waiting times. */
-  readonly wait: number;
+  /** The 99th percentile of the waiting times. Undefined until a call has got one of these locks. */
+  readonly wait?: number;
   /**
    * The 99th percentile of how long these locks were held, in milliseconds. Undefined until one of them has been released. For a leader
    * election (`LockService.lead`), this is instead for how long the current leader has been in charge.
@@ -223,11 +245,18 @@ export interface LockDetails {
   readonly releasedBy?: 'command' | 'forceRelease';
 }
 
+/**
+ * The response in place of {@link LockDetails} if the lock is free, and the history has no call for it. A status such as 404 couldn't say
+ * that, because a proxy may send the same status while the application is down.
+ */
+export interface UnusedLock {
+  readonly isUnused: true;
+}
+
 export interface Sibling {
   readonly key: string;
   readonly holds: readonly Hold[];
-  /** The longest time for which this key was held recently, in milliseconds. */
-  readonly usualHold: number;
+  readonly holdTime?: HoldTime;
 }
 
 /**

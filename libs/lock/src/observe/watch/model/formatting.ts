@@ -5,7 +5,7 @@ import {
   type LockTrouble,
 } from '../../../contracts/lock-list.js';
 import type { LockHolder } from '../../../contracts/lock-strategy.js';
-import type { Coverage, JobRow, JobTrouble, LockRow, Overview } from './dashboard.types.js';
+import type { Coverage, HoldTime, JobRow, JobTrouble, LockRow, Overview } from './dashboard.types.js';
 
 /* Formats durations, times and headlines about locks. The dashboard and the CLI both use this file, so that they say the same thing. */
 
@@ -213,6 +213,24 @@ export function lossText({ lostBy }: Pick<Lock, 'lostBy'>): string {
     : `${callText(lostBy)} has ended since, and may have run at the same time as the next holder.`;
 }
 
+/** Says that the call which had a free lock last may not have ended. */
+export function formerHolderText(call: NonNullable<LockRow['formerHolder']>): string {
+  return `${callText(call)} had it, and may still be running`;
+}
+
+const HOLD_TIME_WORDS: Readonly<
+  Record<HoldTime['kind'], { readonly note: string; readonly sentence: string }>
+> = {
+  usual: { note: 'usually', sentence: 'It usually takes' },
+  last: { note: 'last took', sentence: 'It last took' },
+  'similar keys': { note: 'similar keys', sentence: 'Similar keys usually take' },
+};
+
+/** For how long a lock was held before, as a note such as "usually 21 s", or as the start of a sentence. Empty if that is unknown. */
+export function holdTimeText(holdTime: HoldTime | undefined, form: 'note' | 'sentence' = 'note'): string {
+  return holdTime === undefined ? '' : `${HOLD_TIME_WORDS[holdTime.kind][form]} ${duration(holdTime.time)}`;
+}
+
 function holdText({ holders: [holder] }: Lock): string {
   return holder?.held === undefined ? '' : `, and its holder has had it for ${duration(holder.held)}`;
 }
@@ -230,6 +248,7 @@ type Locks = Pick<
   | 'jobs'
   | 'found'
   | 'longestWait'
+  | 'longestWaitKey'
   | 'isPartial'
   | 'coverage'
   | 'outage'
@@ -282,11 +301,13 @@ function outageHeadlineOf({ outage, recentFailures = 0 }: Locks): Headline | und
 /** The overview's headline. It names the worst lock, outage or job, or says that nothing is wrong. */
 export function headlineOf(overview: Locks): Headline {
   const { troubled } = overview;
+  const pool = troubled[0]?.starves;
   // Whether the headline should be about a lock, and not about a store outage or a failed job. That is so if a lock is stuck or lost, or if
-  // its slow calls use up the database connection pool. Otherwise a monthly job, which stays failed for weeks, would hide such a lock.
-  const isCause =
-    troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (troubled[0]?.starves?.calls ?? 0) > 0;
-  const other = isCause ? undefined : (outageHeadlineOf(overview) ?? jobsHeadlineOf(overview.jobs));
+  // other calls get no database connection because of it. Otherwise a monthly job, which stays failed for weeks, would hide such a lock.
+  const isCause = troubled.some((lock) => isUrgent(lock) && !wasReleased(lock)) || (pool?.calls ?? 0) > 0;
+  // A full pool comes before a job even if no call has needed a connection yet.
+  const job = pool === undefined ? jobsHeadlineOf(overview.jobs) : undefined;
+  const other = isCause ? undefined : (outageHeadlineOf(overview) ?? job);
   return other ?? troubleHeadlineOf(troubled) ?? allClearOf(overview);
 }
 
@@ -304,12 +325,13 @@ function allClearOf(overview: Locks): Headline {
 }
 
 function waitsText(overview: Locks): string {
-  const { held = [], longestWait, coverage } = overview;
+  const { held = [], longestWait, longestWaitKey, coverage } = overview;
   if (isUnused(overview))
     return coverage === undefined
       ? 'The connected servers have not used a lock yet.'
       : 'This server has not used a lock yet.';
-  if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}.`;
+  const key = longestWaitKey === undefined ? '' : `, for ${longestWaitKey}`;
+  if (longestWait >= 50) return `The longest wait${scopeText(coverage)} is ${duration(longestWait)}${key}.`;
   // `longestWait` misses calls on servers that can't be queried. So before saying "No call waits", also check whether any held lock lists
   // waiting calls.
   const calls = held.reduce((sum, { waiting }) => sum + waiting, 0);

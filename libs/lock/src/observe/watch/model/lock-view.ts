@@ -5,9 +5,11 @@
 import { LEADER_LABEL, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
-import type { Hold, LockRow, Sibling, WaiterGroup } from './dashboard.types.js';
+import type { Hold, LockRow, Sibling } from './dashboard.types.js';
 import type { KeyReport, AgedCall, Steps, TemplateSummary } from './peer-protocol.js';
 import { serverOf } from './formatting.js';
+import { holdTimeOf } from './hold-time.js';
+import { groupsOf } from './waiter-groups.js';
 
 /**
  * The full state of one lock, merged from the reports of all processes and the store. The browser gets only the fields of `LockRow`. The
@@ -55,6 +57,8 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   /** The 99th percentiles of the template's waiting and holding times, in milliseconds. */
   readonly usualWait?: number;
   readonly usualHold?: number;
+  /** The median of the holding times. Absent if too few calls have finished to call a time usual. */
+  readonly medianHold?: number;
   /**
    * For how many milliseconds a lock of this key template, such as `stock:<id>`, is normally held. A holder that takes much longer counts
    * as stuck.
@@ -94,7 +98,6 @@ const MIN_QUEUE_MS = 100;
  */
 const MIN_STANDSTILL_MS = 1_000;
 const MAX_STANDSTILL_MS = 10_000;
-const MAX_WAITS = 32;
 /**
  * The maximum number of bars, one for each time that a lock was held, that the dashboard's timeline draws. Above this, it draws a column
  * chart.
@@ -113,7 +116,11 @@ export function buildLockView(given: LockViewParts): LockView {
   const holders = holdersOf(parts);
   const queue = queueOf(parts);
   const reported = sum(reports.map((report) => report.waiting));
-  const waiting = Math.max(queue.length, reported);
+  // The queue has the calls that the reports list, and those that only the store knows. It lacks the calls that a report only counts.
+  const waiting = Math.max(
+    reported,
+    queue.length + reported - sum(reports.map(({ waiters }) => waiters.length)),
+  );
   const isUnreported = !parts.hasPeers && holders.some(isOnlyInStore);
   const past = [...parts.reports].flatMap(([name, report]) => withHost(report.past, processes.get(name)));
   const now = holders.map(({ label = '', method = label, process, held = 0 }) => ({
@@ -126,7 +133,7 @@ export function buildLockView(given: LockViewParts): LockView {
   const isComplete = reports.every((report) => report.isComplete) && past.length <= MAX_HOLDS;
   const steps = sumOfSteps(reports.map((report) => report.steps ?? stepsOf(report.past)));
   const forced = reports.filter(isLost).map(({ isForced }) => isForced === true);
-  const waiters = groupsOf(queue, waiting, reports, sum(steps.turnedAway));
+  const waiters = groupsOf(queue, reports, { waiting, turnedAway: sum(steps.turnedAway) });
   return {
     key,
     template: named,
@@ -135,6 +142,8 @@ export function buildLockView(given: LockViewParts): LockView {
     waiting,
     isUndercounted: (!parts.hasPeers && waiting > 0 && (isUnreported || waiting > reported)) || undefined,
     isUnreported: isUnreported || undefined,
+    isUnchecked: (holders.length === 0 && parts.storeState === undefined) || undefined,
+    formerHolder: holders.length === 0 ? formerHolderOf(parts) : undefined,
     starves: holders.length === 0 ? undefined : starvesOf(parts),
     isStarved: holders.length === 0 && reports.some(({ isStarved }) => isStarved),
     waiters,
@@ -142,6 +151,7 @@ export function buildLockView(given: LockViewParts): LockView {
     activity: activityOf(steps),
     rate: queueRateOf(past, holders, waiters[0]?.waits[0] ?? 0, isComplete) ?? rateOf(steps),
     usualHold: template?.usualHold,
+    holdTime: holdTimeOf(past, template?.medianHold, named === key),
     normalHold: reports.find(({ holders: own }) => own.length > 0)?.normalHold ?? template?.normalHold,
     turnedAway: sum(steps.turnedAway),
     past,
@@ -223,6 +233,16 @@ function lostByOf({ processes, reports }: LockViewParts): LockView['lostBy'] {
   return calls.map(({ age: _, ...call }) => call)[0];
 }
 
+/** For a lock without a holder, finds a call that its process still reports as the holder. See {@link LockRow.formerHolder}. */
+function formerHolderOf({ processes, reports }: LockViewParts): LockRow['formerHolder'] {
+  for (const [name, { holders }] of reports) {
+    const holder = holders.find(({ isLost }) => !isLost);
+    if (holder !== undefined)
+      return { label: holder.label, method: holder.method, process: processes.get(name) ?? UNNAMED };
+  }
+  return undefined;
+}
+
 /**
  * Removes outdated waiters from a lock's data. With some strategies, each process writes status reports (notices) to the store, and a
  * report stays there for a few seconds after its calls have ended. If the store itself says that the lock has no holder and no waiter, the
@@ -232,7 +252,8 @@ function withoutEndedWaits(parts: LockViewParts): LockViewParts {
   const { storeListsLocks, storeState } = parts;
   if (storeListsLocks !== true || storeState?.held !== false || storeState.waiters.length > 0) return parts;
   const reports = [...parts.reports].map(
-    ([name, report]) => [name, report.isNotice ? { ...report, waiting: 0, waiters: [] } : report] as const,
+    ([name, report]) =>
+      [name, report.isNotice ? { ...report, waiting: 0, waiters: [], moreWaiters: [] } : report] as const,
   );
   return { ...parts, reports: new Map(reports) };
 }
@@ -351,34 +372,6 @@ function processOf(name: string, isAsked: boolean): ListedProcess | undefined {
     : { host, pid: Number(pid), answers: true, isAsked };
 }
 
-function groupsOf(
-  queue: readonly ListedWaiter[],
-  waiting: number,
-  reports: readonly KeyReport[],
-  turnedAwayCount: number,
-): readonly WaiterGroup[] {
-  const turnedAway = reports.flatMap((report) => report.turnedAway);
-  const callers = queue.map(({ label, method = label, waited }) => ({ label: method, waited }));
-  const labels = new Set([...callers, ...turnedAway].map(({ label }) => label));
-  // A process lists at most a hundred of its calls, and only counts the rest. So scale the number of listed calls of each method up to the
-  // real total.
-  const share = queue.length === 0 ? 0 : waiting / queue.length;
-  const turnedAwayShare = turnedAway.length === 0 ? 0 : turnedAwayCount / turnedAway.length;
-  return [...labels]
-    .map((label) => {
-      const waits = callers.filter((call) => call.label === label).map(({ waited }) => waited);
-      const refused = turnedAway.filter((call) => call.label === label).map(({ to }) => to);
-      return {
-        label,
-        count: Math.round(waits.length * share),
-        waits: waits.sort(descending).slice(0, MAX_WAITS),
-        turnedAway: refused.sort(descending).slice(-MAX_WAITS),
-        turnedAwayCount: Math.round(refused.length * turnedAwayShare),
-      };
-    })
-    .sort((one, other) => (other.waits[0] ?? -1) - (one.waits[0] ?? -1));
-}
-
 function siblingsOf({ processes, reports }: LockViewParts): readonly Sibling[] {
   const siblings = new Map<string, Hold[]>();
   for (const [name, report] of reports) {
@@ -389,7 +382,7 @@ function siblingsOf({ processes, reports }: LockViewParts): readonly Sibling[] {
   return [...siblings].map(([key, holds]) => ({
     key,
     holds: holds.sort((one, other) => other.from - one.from),
-    usualHold: Math.max(...holds.map(({ from, to }) => from - to)),
+    holdTime: holdTimeOf(holds),
   }));
 }
 
@@ -454,8 +447,4 @@ function queueRateOf(
 
 export function sum(values: readonly number[]): number {
   return values.reduce((total, value) => total + value, 0);
-}
-
-function descending(one: number, other: number): number {
-  return other - one;
 }

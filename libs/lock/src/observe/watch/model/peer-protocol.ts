@@ -104,6 +104,8 @@ export interface TemplateSummary {
   readonly holding: number;
   readonly waiting: number;
   readonly longestWait: number;
+  /** The key for which the call with `longestWait` waits. */
+  readonly longestWaitKey?: string;
   /** For how long this process has been the leader (`LockService.lead`). */
   readonly leads?: number;
   /**
@@ -197,6 +199,8 @@ export interface KeyReport {
   readonly waiting: number;
   /** The process's calls that wait for the key, the longest wait first. */
   readonly waiters: readonly WaiterReport[];
+  /** The waiting calls that didn't fit into `waiters`. */
+  readonly moreWaiters?: readonly MethodCount[];
   /**
    * The calls that have held the key in the last 15 minutes. For a job, this also has the last run and the last successful run, however
    * old.
@@ -210,6 +214,8 @@ export interface KeyReport {
    */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
+  /** The remembered calls that didn't fit into `turnedAway`. Set only if the process writes this report to the store. */
+  readonly moreTurnedAway?: readonly MethodCount[];
   /** For how many milliseconds all attempts of the process to get the key have found it busy. */
   readonly refusedFor?: number;
   /**
@@ -243,6 +249,14 @@ export interface KeyReport {
    */
   readonly isNotice?: boolean;
   readonly siblings: readonly (readonly [key: string, past: readonly AgedCall[]])[];
+}
+
+/** Calls of one method that a report only counts. */
+export interface MethodCount {
+  readonly label: string;
+  readonly count: number;
+  /** How many milliseconds ago the first of these calls began to wait. */
+  readonly age: number;
 }
 
 export interface HolderReport extends Pick<LockHolder, 'limit' | 'shared'> {
@@ -294,6 +308,8 @@ export const SAMPLE_KEYS_ANSWER: KeysAnswer = {
     },
   ],
 };
+
+export const SAMPLE_METHOD_COUNT: MethodCount = { label: '', count: 0, age: 0 };
 
 export const SAMPLE_LONG_HOLD: LongHold = {
   key: '',

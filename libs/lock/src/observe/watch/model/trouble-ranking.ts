@@ -101,9 +101,13 @@ function rankOf(view: LockView & { readonly trouble: LockTrouble }): number {
   return wasReleased(view) ? RANKS.length : RANKS.indexOf(view.trouble);
 }
 
-/** For how long a lock has been held, if its holder keeps a database connection that other calls are waiting for. Otherwise 0. */
-function starvingFor({ starves, holders }: LockView): number {
-  return starves === undefined || starves.calls === 0 ? 0 : (holders[0]?.held ?? 1);
+/**
+ * Ranks the locks whose calls use up a connection pool. If other calls are waiting for a connection, the result is for how long the lock
+ * has been held. Before that, a full pool is only worse than a crowded lock. The result is 0 for all other locks.
+ */
+function starvingFor({ starves, holders, trouble }: LockView): number {
+  if (starves === undefined) return 0;
+  return starves.calls > 0 ? (holders[0]?.held ?? 1) : Number(trouble === 'crowded');
 }
 
 function hasLeaderCandidate({ queue }: LockView): boolean {
