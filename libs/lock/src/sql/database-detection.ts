@@ -36,6 +36,7 @@ export const ALTERNATIVES = {
   'sequelizeTransactions()': USE_APPLICATION_TRANSACTION,
   'dataLayerTransactions()': USE_APPLICATION_TRANSACTION,
   'The migration of the lock table': 'Or remove it: only typeormLock() and transaction: true need the table.',
+  'The migration of sqlLock()': 'Or remove it: only sqlLock() needs its tables.',
 } as const;
 
 /**

@@ -13,7 +13,7 @@ import { JOB_TABLE, recordOf, type JobTable } from '../../sql/job-table.js';
 import { failureIn, type SqlDriver } from './drivers/driver.js';
 import { IdleTimer } from './idle-timer.js';
 import { SerialConnection, type Run } from './serial-connection.js';
-import { scriptAdvice, type TableSettings } from './table-setup.js';
+import { tableAdvice, type TableSettings } from './table-setup.js';
 
 /**
  * The longest time for which the connection for job records stays open while unused. An open dashboard polls more often than this, so it
@@ -174,10 +174,10 @@ export class SqlJobStore implements JobStore {
   }
 
   private unusable(problem: string, { path }: JobTable, cause?: unknown): LockConfigurationError {
-    const { strategy, schema } = this.settings;
+    const { strategy } = this.settings;
     return new LockConfigurationError(
       `sqlLock ${problem} the table ${path}${cause === undefined ? '' : `: ${errorText(cause)}`}. ` +
-        scriptAdvice(this.driver, '--jobs', path, schema),
+        tableAdvice(this.driver, '--jobs', path, this.settings),
       { strategy, cause },
     );
   }

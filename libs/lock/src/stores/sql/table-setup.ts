@@ -11,21 +11,30 @@ export interface TableSettings {
   readonly strategy: string;
   readonly schema: string | undefined;
   readonly createTable: boolean;
+  /** Whether the application has a TypeORM data source whose migration would create the tables in this schema. */
+  readonly canMigrate: boolean;
 }
 
 /**
- * Returns the advice that names the CLI command that prints the SQL of a table. For a table outside the default schema, the command
- * includes `--schema`, because the administrator who runs the SQL has another `search_path` than the application.
+ * Returns the advice that names the migration of a table, and the CLI command that prints its SQL. For a table outside the default schema,
+ * the command includes `--schema`, because the administrator who runs the SQL has another `search_path` than the application.
  */
-export function scriptAdvice(
+export function tableAdvice(
   { id }: SqlDriver,
   flag: '--leases' | '--jobs',
   path: string,
-  schema: string | undefined,
+  { schema, canMigrate }: TableSettings,
 ): string {
   const hasOwnSchema = schema !== undefined || (id === 'postgres' && !path.startsWith('"public".'));
   const flags = `${flag} --user NAME${hasOwnSchema ? ' --schema NAME' : ''}`;
-  return `"npx nestjs-distributed-lock schema ${id} ${flags}" prints the SQL that creates it and grants its rights.`;
+  const command = `"npx nestjs-distributed-lock schema ${id} ${flags}"`;
+  if (!canMigrate) return `${command} prints the SQL that creates it and grants its rights.`;
+  // The advice has a condition, because MySQL and MariaDB report a missing table like a missing privilege.
+  return (
+    "If the table is missing, add the migration InstallSqlLock1798416000000, from 'nestjs-distributed-lock/typeorm', to the migrations " +
+    `of that database, and run them. This user needs SELECT, INSERT, UPDATE and DELETE on the table. Or run the SQL of ${command}, ` +
+    'which creates the table and grants those rights.'
+  );
 }
 
 /**
@@ -50,7 +59,7 @@ export async function setUpTable(driver: SqlDriver, settings: TableSettings, run
   const unusable = (problem: string, cause: unknown, more: string): LockConfigurationError =>
     new LockConfigurationError(
       `sqlLock ${problem} the table ${table.path}: ${errorText(cause)}. ` +
-        scriptAdvice(driver, '--leases', table.path, settings.schema) +
+        tableAdvice(driver, '--leases', table.path, settings) +
         more,
       { strategy, cause },
     );
