@@ -31,6 +31,7 @@ const CHAPTERS = {
     'docs/guides/transactions',
     'docs/guides/after-the-commit',
     'docs/guides/outbox',
+    'docs/guides/payments',
     'docs/guides/repeated-requests',
     'docs/guides/reservation',
     'docs/guides/upload',

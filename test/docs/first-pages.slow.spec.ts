@@ -175,6 +175,44 @@ describe.each(['typeormLock', 'redisLock'])('the first pages with %s', (strategy
     });
   });
 
+  it('deadlocks over rows that two keys update crosswise, but not with the keys of those rows', async () => {
+    const cross = (keysOf: (from: number, to: number) => string[], isReady: () => boolean = () => true) =>
+      Promise.all(
+        [1, 2].map((from) => {
+          const [db, to] = [apps[from].get(DataSource), 3 - from];
+          const pay = async () => {
+            await db.query('UPDATE stock SET quantity = quantity - 1 WHERE id = $1', [from]);
+            begun += 1;
+            await eventually('the other call has its first row', isReady);
+            await db.query('UPDATE stock SET quantity = quantity + 1 WHERE id = $1', [to]);
+          };
+          return apps[from]
+            .get(LockService)
+            .run(keysOf(from, to), pay)
+            .then(() => 'paid', String);
+        }),
+      );
+    let begun = 0;
+    expect(
+      await cross(
+        (from) => [`order:${from}`],
+        () => begun === 2,
+      ),
+    ).toEqual(expect.arrayContaining(['paid', expect.stringContaining('deadlock')]));
+    expect(await cross((from, to) => [`order:${from}`, `user:${from}`, `user:${to}`])).toEqual([
+      'paid',
+      'paid',
+    ]);
+  });
+
+  it('gives all rows of a call the same now()', async () => {
+    const now = () => apps[1].get(DataSource).query<unknown>('SELECT now()::text, pg_sleep(0.01)');
+    const [first, second] = await apps[1]
+      .get(LockService)
+      .run('purse:1', async () => [await now(), await now()]);
+    expect(second).toEqual(first);
+  });
+
   it('skips the report while another server has its job', async () => {
     const log = jest.spyOn(Logger, 'log').mockReturnValue();
     await apps[1].get(LockService).run('job:report', () => outsideLocks(() => of('Jobs').report()));

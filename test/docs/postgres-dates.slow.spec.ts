@@ -10,7 +10,7 @@ import { sharedPostgres, type SharedServer } from '../support/servers/shared-ser
 import { openDataSource } from '../support/typeorm/lock-data-source';
 import { ROOT, snippetsOf } from './page';
 
-const page = readFileSync(join(ROOT, 'docs/edge-cases/transactions.md'), 'utf8');
+const page = readFileSync(join(ROOT, 'docs/rules.md'), 'utf8');
 const [, shownDefault = ''] = /`default: \(\) => '(.+?)'`/.exec(page) ?? [];
 
 @Entity()

@@ -59,8 +59,11 @@ const REFUSED: readonly (readonly [what: string, member: string, says: RegExp])[
   ],
 ];
 
-/** The guides import the README's files. Its last snippet only replaces `locks.ts`. */
-const snippets = [...snippetsOf('README.md').slice(0, -1), ...DOCUMENTS.flatMap(snippetsOf)];
+/** The guides import the files of the README's example. Its later snippets only replace `locks.ts`. */
+const example = snippetsOf('README.md').filter(
+  ({ file }, number, all) => all.findIndex((other) => other.file === file) === number,
+);
+const snippets = [...example, ...DOCUMENTS.flatMap(snippetsOf)];
 const refused = REFUSED.map(([what, member]): Snippet => ({
   name: what,
   file: undefined,

@@ -40,7 +40,7 @@ async function build(folder: string, tarball: string): Promise<string> {
 function addSale(src: string): void {
   const starter = readFileSync(join(src, 'app.module.ts'), 'utf8');
   const controller = snippetsOf('docs/test-and-ship.md').filter(({ file }) => file === 'sales.controller.ts');
-  // The README's second `locks.ts`, with Redis, replaces its first.
+  // The README's last `locks.ts`, with Redis, replaces the others.
   const snippets = [...snippetsOf('README.md'), ...controller];
   for (const { file = '', code } of snippets) writeFileSync(join(src, file), code);
   const merged = mergeInto(starter, readFileSync(join(src, 'app.module.ts'), 'utf8'));
