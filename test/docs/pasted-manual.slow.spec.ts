@@ -281,15 +281,17 @@ describe('a new application', () => {
       await eventually('the health check answers 200', async () => (await post('fill')) === '200');
     });
 
-    it('is unhealthy while only the database is silent', async () => {
+    async function expectUnhealthyWhileSilent(blame: string): Promise<void> {
       relay.fallSilent();
       await eventually('the health check blames the database', async () => {
         const answer = await fetch(`http://127.0.0.1:${app.port}/health`);
-        return answer.status === 503 && (await answer.text()).includes('Database: ');
+        return answer.status === 503 && (await answer.text()).includes(blame);
       });
       relay.speakAgain();
       await untilHealth(200);
-    });
+    }
+
+    it('is unhealthy while only the database is silent', () => expectUnhealthyWhileSilent('PostgreSQL'));
 
     it("gives the role's new sessions keep-alives", async () => {
       const send = async (sql: string) => {
@@ -308,25 +310,23 @@ describe('a new application', () => {
       expect(await post('last')).toBe('4');
     });
 
-    it('sells with Redis too, and is then unhealthy while Redis is down', async () => {
+    it('sells with Redis too, and still checks the database but not its pool', async () => {
       paste('With Redis');
-      const [, check = ''] =
-        /end `check\(\)` with `(.+?)`/.exec(readFileSync(join(ROOT, PRODUCTION), 'utf8')) ?? [];
-      const indicator = "import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';\n";
-      const edit = (file: string, ...changes: (readonly [string, string])[]) =>
-        app.write(
-          file,
-          indicator + changes.reduce((text, change) => text.replace(...change), app.read(file)),
-        );
-      edit('app.module.ts', ['controllers:', 'providers: [LockHealthIndicator], controllers:']);
-      edit(
-        'health.controller.ts',
-        ['db: DataSource,', 'db: DataSource, private readonly locks: LockHealthIndicator,'],
-        ['return this.health.check([])', check],
-      );
       await app.restart();
       await untilHealth(200);
       expect(await post('sales')).toBe('5');
+      await eventually('the health check answers 200', async () => (await post('fill')) === '200');
+      await expectUnhealthyWhileSilent('"transactions":"down');
+    });
+
+    it('checks the database with the controller for another ORM', async () => {
+      paste('With another ORM');
+      await app.restart();
+      await untilHealth(200);
+      await expectUnhealthyWhileSilent('Database: ');
+    });
+
+    it('is unhealthy while Redis is down', async () => {
       await redis.stop();
       await untilHealth(503);
       expect(await (await fetch(`http://127.0.0.1:${app.port}/health`)).text()).toContain(

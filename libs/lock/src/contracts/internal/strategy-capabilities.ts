@@ -7,6 +7,10 @@ export interface PooledStrategy extends LockStrategy {
   readonly connections?: number | undefined;
   /** Whether the calls for this key are waiting for a free database connection, rather than for the lock. */
   lacksConnection?(key: string): boolean;
+  /** Whether a call that arrives now might have to wait for a connection. */
+  mayLackConnection?(): boolean;
+  /** Rejects if the database doesn't respond within `limit` milliseconds. It also works while the pool is full. */
+  ping?(limit: number): Promise<void>;
   /** Whether the first waiter for this key waits inside the database, and so occupies a connection. */
   waitsWithConnection?(key: string): boolean;
   /**

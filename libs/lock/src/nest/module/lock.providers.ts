@@ -28,7 +28,7 @@ import {
   strategyFactories,
 } from '../setup/lock-module-options.js';
 import { Leaders } from './leader-method-runner.js';
-import type { LockTransactions } from '../../contracts/lock-transactions.js';
+import { type LockTransactions, TRANSACTIONS } from '../../contracts/lock-transactions.js';
 import { LockOrderCheck } from '../../core/diagnostics/lock-order-warning.js';
 import { isOpenTransaction } from '../../data-layers/known-clients.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';
@@ -38,8 +38,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 /** The injection token of the module's options after they have been validated and parsed. */
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
 
-/** The injection token of the application's `LockTransactions`. The value is undefined if `forRoot` has no option `transactions`. */
-export const TRANSACTIONS = Symbol.for('nestjs-distributed-lock:transactions');
+export { TRANSACTIONS };
 
 type Get = StrategyContext['get'];
 

@@ -71,6 +71,10 @@ export class LazyTransactions extends LockTransactions {
       .map((reason) => `${reason} Until then, calls with a transaction there fail.`);
   }
 
+  override ping(limit: number): Promise<unknown> | undefined {
+    return this.built?.ping?.(limit);
+  }
+
   override isOnMysql(): boolean {
     return this.built?.isOnMysql?.() === true;
   }

@@ -148,7 +148,7 @@ export class LockDatabase {
    *
    * @throws {LockUnavailableError} the data source is not initialised yet, or was destroyed.
    */
-  assertInitialised(key: string): void {
+  assertInitialised(key?: string): void {
     if (this.dataSource.isInitialized) return;
     const name = this.name === undefined ? '' : ` "${this.name}"`;
     const reason = `the data source${name} is not initialised, or was destroyed. Take locks while it is there.`;
@@ -293,18 +293,41 @@ export class LockDatabase {
   async ping(limit: number): Promise<void> {
     const at = performance.now();
     if (this.lastPing === undefined || at - this.lastPing.at > limit) {
-      const response = this.runOnPoolOrSpare('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch(
-        (error: unknown) => {
-          // The pool's connection may have been dead, so the ping is repeated in the remaining time, on a new connection outside the pool.
-          const left = at + limit - performance.now();
-          if (left <= 0) throw error;
-          return this.spare.run('SELECT 1', left);
-        },
-      );
+      const response = this.sendPing(limit);
       this.lastPing = { at, response };
       response.catch(() => (this.lastPing = undefined));
     }
     await this.lastPing.response;
+  }
+
+  /**
+   * The {@link ping} of a health check, which never reuses an earlier response.
+   *
+   * @throws {LockUnavailableError} the server doesn't respond.
+   */
+  async checkHealth(limit: number): Promise<void> {
+    this.assertInitialised();
+    const at = performance.now();
+    try {
+      await this.sendPing(limit);
+    } catch (error) {
+      // The pool is full, and the server has rejected one more connection. That rejection is a response, too.
+      const { refusal } = this.spare;
+      if (this.isPoolFull && refusal !== undefined && refusal.at >= at && isServerFull(refusal.error)) return;
+      const cause = error instanceof LockUnavailableError ? (error.cause ?? error) : error;
+      const reason = `${this.dialect.database} can't be reached (${errorText(cause)}).`;
+      throw new LockUnavailableError(reason, { strategy: this.strategy, cause });
+    }
+  }
+
+  private sendPing(limit: number): Promise<unknown> {
+    const at = performance.now();
+    return this.runOnPoolOrSpare('SELECT 1', limit, SHORT_POOL_LIMIT_MS).catch((error: unknown) => {
+      // The pool's connection may have been dead, so the ping is repeated in the remaining time, on a new connection outside the pool.
+      const left = at + limit - performance.now();
+      if (left <= 0) throw error;
+      return this.spare.run('SELECT 1', left);
+    });
   }
 
   /**
