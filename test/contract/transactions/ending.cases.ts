@@ -11,7 +11,7 @@ import { notRun } from '../../support/not-run';
 import { outcome } from '../../support/typeorm/lock-bench';
 import { fails, later, stepsOf, times, type ApplicationBench } from './application-bench';
 
-const ROLLED_BACK = { code: 'LOCK_LOST', isRolledBack: true, says: 'you can retry', stored: [] };
+const ROLLED_BACK = { code: 'LOCK_LOST', isRolledBack: true, says: 'before you retry', stored: [] };
 const RULE_4 = { ...ROLLED_BACK, says: 'rule 4' };
 const MAY_BE_STORED = { code: 'LOCK_LOST', isRolledBack: false, says: 'Check what is stored' };
 
@@ -29,7 +29,7 @@ async function endOf(bench: ApplicationBench, call: Promise<unknown>) {
   return {
     code: isLoss ? 'LOCK_LOST' : (error?.message ?? 'fine'),
     isRolledBack: error?.isRolledBack,
-    says: error?.message.match(/you can retry|rule 4|Check what is stored|retry blindly/g)?.join(),
+    says: error?.message.match(/before you retry|rule 4|Check what is stored|retry blindly/g)?.join(),
     stored: rows.map(({ id }) => id),
   };
 }

@@ -15,6 +15,10 @@ function untilAborted({ signal }: Lease): Promise<void> {
   return eventually('the signal aborts', () => signal.aborted);
 }
 
+function pause(ms: number): void {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
 export const LOST: Faults = {
   ...withEachStrategy('An operator releases the lock by force', async (scene, { settings }) => {
     const operator = await scene.start(settings);
@@ -25,6 +29,11 @@ export const LOST: Faults = {
     await (await scene.start(settings, { work })).sell();
   }),
 
+  ...withEachStrategy('A process pauses for longer than its ttl', async (scene, { settings }) => {
+    const work = (lease: Lease) => (pause(3_100), untilAborted(lease));
+    await (await scene.start(settings, { options: { ttl: '3s' }, work })).sell();
+  }),
+
   async 'A method runs for longer than holdAtMost'(scene) {
     const { settings } = await withRedisLock(scene);
     await (await scene.start(settings, { options: { holdAtMost: '1s' }, work: untilAborted })).sell();
@@ -33,7 +42,7 @@ export const LOST: Faults = {
   async 'A process pauses for longer than its ttl, and then writes in its transaction'(scene) {
     const { settings } = await withFencedTransactions(scene);
     const work = async (lease: Lease) => {
-      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 3_100);
+      pause(3_100);
       await untilAborted(lease);
       await scene.write();
     };

@@ -1,7 +1,7 @@
 import { afterCommit, type Lease } from 'nestjs-distributed-lock';
 import { eventually } from '../../support/eventually';
 import type { Faults } from '../scene';
-import { withRedisLock } from '../strategies';
+import { withEachStrategy, withRedisLock } from '../strategies';
 
 export const SHUTDOWN: Faults = {
   async 'The application closes while a call waits'(scene) {
@@ -14,18 +14,18 @@ export const SHUTDOWN: Faults = {
     await scene.logged(/shutdown refuses/);
   },
 
-  async 'The application closes while a job holds its lock'(scene) {
+  ...withEachStrategy('The application closes while a call holds its lock', async (scene, { settings }) => {
     let isRunning = false;
     const work = ({ signal }: Lease) => {
       isRunning = true;
       return eventually('the signal aborts', () => signal.aborted);
     };
-    const app = await scene.start((await withRedisLock(scene)).settings);
+    const app = await scene.start(settings);
     const job = scene.refused(() => app.locks.run('import', work));
     await eventually('it runs', () => isRunning);
     await Promise.all([app.close(), job]);
     await scene.logged(/shutdown ends/);
-  },
+  }),
 
   async 'The application closes before the work of afterCommit() has ended'(scene) {
     let isRunning = false;

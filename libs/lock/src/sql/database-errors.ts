@@ -52,7 +52,8 @@ export function explainDeadlock(error: LockBusyError): void {
   if (!['40P01', 1213].some((code) => hasCode(error.cause, code))) return;
   replaceAdvice(
     error,
-    'The database has found a deadlock, and ended this wait. Retry the whole transaction. ' +
+    'The database has found a deadlock, and ended this wait. Retry the whole transaction, but check first what it has done ' +
+      'outside the database, such as a payment. ' +
       `If calls take their keys in opposite orders, ${LOCK_ALL_KEYS_ADVICE}.`,
   );
 }

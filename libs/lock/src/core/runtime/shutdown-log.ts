@@ -1,5 +1,5 @@
 /** Logs the calls and `afterCommit()` callbacks that the shutdown cuts off. `features/events/dropped-event-log.ts` logs the dropped events. */
-import { RAISE_SHUTDOWN_TIMEOUT } from '../../contracts/lock-error.js';
+import { RAISE_SHUTDOWN_TIMEOUT } from '../../contracts/lock-loss-advice.js';
 import { Logger } from '../../utils/logger.js';
 import type { FollowUps } from '../call-tree/after-commit-follow-ups.js';
 import { keyList } from '../features/events/dropped-event-log.js';
