@@ -110,7 +110,10 @@ export class SlowWaitWarning {
     let details: string;
     try {
       const contention = this.contentionOf(waiter, await strategy.inspect?.(key));
-      const onNesting = adviceOnNesting(waiter, contention.heldFor);
+      // A call that only lacks a connection is in no deadlock, because its lock has no other holder.
+      const lacksOnlyConnection =
+        onOwnPool !== undefined && (waiter.takenAt !== 0 || contention.state?.held === false);
+      const onNesting = lacksOnlyConnection ? undefined : adviceOnNesting(waiter, contention.heldFor);
       const isMoving = waiter.takenAt !== 0 || contention.heldFor < waited * NEW_HOLDER_SHARE;
       const onKeyless = isMoving ? undefined : adviceOnKeyless(call, contention.state);
       const advice =

@@ -1,4 +1,5 @@
 /** The queues in which calls of `typeormLock()` wait inside this process, so that waiting calls don't use up the connection pool. */
+import { RAISE_WAIT_TIME } from '../../../contracts/lock-error.js';
 import { FifoMutex, type TurnRequest } from '../../../utils/fifo-mutex.js';
 import { Latch } from '../../../utils/promises.js';
 import { AdmissionQueue } from './admission-queue.js';
@@ -12,6 +13,9 @@ import { ExplainedTimeout, ResponseTimeout, type WaitLimit } from '../internals/
  * - `holding`: it has the lock.
  */
 export type Stage = 'queued' | 'connecting' | 'asking' | 'holding';
+
+/** The first cures for calls that wait for connections, because an import with `Promise.all` is the usual cause. */
+export const BURST_ADVICE = `If your code starts many calls at once, as with Promise.all, start fewer at a time, or ${RAISE_WAIT_TIME}`;
 
 /** The queue in which the calls of this process wait for one lock. Only the first call takes a connection. */
 class LockQueue extends FifoMutex {
@@ -41,6 +45,8 @@ export class ConnectionGate {
   private readonly queues = new Map<string, LockQueue>();
   private readonly permitWaiters = new AdmissionQueue();
   private used = 0;
+  /** How many permits have been returned so far. While this rises, the calls with connections are not stuck. */
+  private returned = 0;
   /** How many locked calls have a connection from the pool right now. Calls that are still waiting for the pool are not included. */
   private connected = 0;
   /** The transactions in which a nested call is waiting for another lock, each with the number of such nested calls. */
@@ -65,6 +71,14 @@ export class ConnectionGate {
   /** Whether this lock's calls are held up by `maxConnections`: the first call in its queue has no connection, and the limit is reached. */
   lacksPermit(name: string): boolean {
     return this.permitWaiters.size > 0 && this.isConnecting(name);
+  }
+
+  /**
+   * Whether `maxConnections` is the likely cause of a long wait for this lock: calls are queued for permits, and no call of this process
+   * holds the lock. The lock's first call may just have got its permit.
+   */
+  isSlowedByPermits(name: string): boolean {
+    return this.permitWaiters.size > 0 && this.queues.get(name)?.stage !== 'holding';
   }
 
   isConnecting(name: string): boolean {
@@ -230,6 +244,7 @@ export class ConnectionGate {
         () => true,
         (error: unknown) => (error instanceof ResponseTimeout ? false : Promise.reject(error as Error)),
       );
+    const returnedBefore = this.returned;
     if (await isWithin(wait.leftToReachDatabase)) return;
     if (this.connected === 0) {
       throw new ResponseTimeout(
@@ -240,10 +255,10 @@ export class ConnectionGate {
     const usedUp = `other locks used all ${this.limit()} connections for locks for ${Math.round(wait.waited)} ms`;
     const { adviceOnNesting } = this;
     if (adviceOnNesting !== undefined) throw new ExplainedTimeout(`${usedUp}. ${adviceOnNesting}`);
-    throw new ResponseTimeout(
-      `${usedUp}. Lock for a shorter time, raise maxConnections of typeormLock() and the pool, or use sqlLock(), whose holders keep ` +
-        'no connection',
-    );
+    const message =
+      `${usedUp}. ${BURST_ADVICE}. Otherwise lock for a shorter time, raise maxConnections of typeormLock() and the pool, or use ` +
+      'sqlLock(), whose holders keep no connection';
+    throw this.returned > returnedBefore ? new ExplainedTimeout(message) : new ResponseTimeout(message);
   }
 
   private queueOf(name: string): LockQueue {
@@ -266,6 +281,7 @@ export class ConnectionGate {
   }
 
   private admitNext(): void {
+    this.returned += 1;
     if (this.permitWaiters.size > 0 && this.used <= this.limit()) this.permitWaiters.admitNext();
     else this.used -= 1;
   }
