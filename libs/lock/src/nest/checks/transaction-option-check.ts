@@ -41,6 +41,17 @@ export function checkTransactionChoices(
     requireOption([...providedObjectsOf(modules)].flatMap(jobsOf), JOB_TRANSACTION_MESSAGE);
 }
 
+/** Warns if the module's default asks for no transaction, although every strategy locks inside one, as `typeormLock()` does. */
+export function idleDefaultWarnings({
+  options,
+  strategies,
+}: Pick<LockedApplication, 'options' | 'strategies'>): readonly string[] {
+  if (options.defaults?.transaction !== false) return [];
+  return new StrategyTransactions(options, strategies).ignoresFalse([], undefined)
+    ? [IDLE_DEFAULT_MESSAGE]
+    : [];
+}
+
 /**
  * Whether a locked method probably writes database rows. Such a method must set the option `transaction` explicitly. These are exempt:
  * - A job (`whenBusy: 'skip'`), which typically commits its work in steps of its own.
@@ -57,10 +68,16 @@ function jobsOf(provided: object): readonly LockedMethod[] {
   return methodsOf(classOf(provided)).flatMap(({ propertyKey }) => jobOf(provided, propertyKey)?.lock ?? []);
 }
 
+const IDLE_DEFAULT_MESSAGE =
+  'defaults: { transaction: false } has no effect, because typeormLock() is the only strategy, and its lock is always a transaction. ' +
+  "For locks without one, use sqlLock({ dataSource: 'default' }), and stop all servers to switch: see " +
+  'docs/guides/choosing-a-strategy.md. Otherwise remove that default.';
+
 const UNFENCED_WRITE_MESSAGE =
   'must say whether to run in a transaction, because LockModule has transactions. Without one, a call that loses its lock can ' +
-  'overwrite newer data. Give a short write transaction: true, which a throw rolls back. Give transaction: false to long work, and to ' +
-  'a method that writes nothing. To keep all such methods without one, write defaults: { transaction: false }.';
+  'overwrite newer data. Give a short write transaction: true, which a throw rolls back. Give transaction: false to long work, to a ' +
+  'method that writes nothing, and to one that calls another system, such as a payment provider. To keep all such methods without ' +
+  'one, write defaults: { transaction: false }.';
 
 const JOB_TRANSACTION_MESSAGE =
   'must say whether the whole job is one transaction, because the defaults of LockModule ask for one. A throw would then undo its ' +

@@ -263,7 +263,15 @@ function readIntegrations(given: Settings<LockIntegrations>, where: string): Loc
   checkKnownOptions(
     where,
     given,
-    { typeorm: true, cls: true, mikroOrm: true, sequelize: true, clients: true, bullmq: true },
+    {
+      typeorm: true,
+      cls: true,
+      mikroOrm: true,
+      sequelize: true,
+      clients: true,
+      bullmq: true,
+      requests: true,
+    },
     '',
   );
   const integrations = parseSettings<LockIntegrations>(given, {
@@ -273,6 +281,7 @@ function readIntegrations(given: Settings<LockIntegrations>, where: string): Loc
     sequelize: 'boolean',
     clients: 'boolean',
     bullmq: 'boolean',
+    requests: 'boolean',
   });
   for (const [name, value] of Object.entries<unknown>({ ...integrations })) {
     if (value === undefined || typeof value === 'boolean') continue;
