@@ -110,6 +110,8 @@ export function waitingBehind<Lock extends Blocked & Pick<ListedLock, 'waiting'>
 
 /** A call that holds a lock, in the result of `LockService.list()`. Durations are milliseconds, by the clock of the reporting process. */
 export interface ListedHolder extends Pick<LockHolder, 'limit' | 'shared'> {
+  /** @internal See `LockHolder.closedBy`. */
+  readonly closedBy?: LockHolder['closedBy'];
   /** The method that holds the lock, such as `CatalogImport.run`. Absent if the holder's process doesn't respond. */
   readonly label?: string;
   /** If the holder is a method with `@Leader`, that method's name. `label` is just `LockService.lead` in that case. */

@@ -3,6 +3,17 @@ import type { LockOptions } from '../../contracts/options/lock-options.js';
 import type { LockEvent } from '../../contracts/lock-events.js';
 import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
 
+/**
+ * The label of every leader's call, in events and in lists of locks. It is also a part of the format of reports and notices, in which
+ * nothing else marks a leader. So it can't be reworded.
+ */
+export const LEADER_LABEL = 'LockService.lead';
+
+/** Whether a holder or waiter that a process has reported is a leader, or waits to become one. */
+export function isLeaderReport(call: { readonly label?: string } | undefined): boolean {
+  return call?.label === LEADER_LABEL;
+}
+
 /** Describes one call that wants locks, as a decorator or `LockService` passes it to the executor. */
 export interface CallSpec {
   /** The resolved keys, in any order. */
@@ -11,6 +22,8 @@ export interface CallSpec {
   readonly label: string;
   /** For `@Leader`: the name of the decorated method. `label` doesn't tell it, because all leaders have the label `LockService.lead`. */
   readonly method?: string;
+  /** True for the call of a leader election, which holds its lock, or waits for it, for as long as it can. */
+  readonly isLeader?: boolean;
   /** The key template as written in the decorator: `stock:<id>`. */
   readonly template?: string;
   /** The options of the call, already checked. */

@@ -44,9 +44,6 @@ const MAX_TURNED_AWAY = 64;
 const MAX_LOSSES = 32;
 const MAX_FAILED_RUNS = 64;
 
-/** The label of every leader's locked call. It tells leaders apart from other calls, because they hold their lock as long as they can. */
-export const LEADER_LABEL = 'LockService.lead';
-
 /** How the run of a job has ended. `interrupted` means that the run lost its lock. */
 export type RunEnding = Exclude<JobOutcome, 'running'>;
 
@@ -83,7 +80,7 @@ interface TimedCall {
 interface TemplateInfo {
   readonly event: LockEvent;
   readonly request: Pick<LockRequest, 'limit'>;
-  readonly call: Pick<KeyRequest['call'], 'options'>;
+  readonly call: Pick<KeyRequest['call'], 'options' | 'isLeader'>;
 }
 
 /**
@@ -303,7 +300,7 @@ export class TemplateHistory extends Activity {
     super();
     this.limit = limitOf(request);
     this.isJob = call.options.whenBusy === 'skip';
-    this.isLed = event.label === LEADER_LABEL;
+    this.isLed = call.isLeader === true;
     this.label = event.label;
   }
 }

@@ -8,7 +8,7 @@
  */
 import { LOCK_DEFAULTS } from '../../contracts/options/lock-options.js';
 import { LockError } from '../../contracts/lock-error.js';
-import { GRACE_PERIOD, type LockState, type LockRequest } from '../../contracts/lock-strategy.js';
+import type { LockState, LockRequest } from '../../contracts/lock-strategy.js';
 import { Logger } from '../../utils/logger.js';
 import { startInEmptyContext } from '../../utils/empty-async-context.js';
 import type { AcquiredLocks, CallList, TrackedLock } from './lock-tracker.js';
@@ -117,7 +117,7 @@ export class SlowWaitWarning {
       const isMoving = waiter.takenAt !== 0 || contention.heldFor < waited * NEW_HOLDER_SHARE;
       const onKeyless = isMoving ? undefined : adviceOnKeyless(call, contention.state);
       const advice =
-        contention.state?.holders.at(0)?.name === GRACE_PERIOD
+        contention.state?.holders.at(0)?.closedBy === 'gracePeriod'
           ? [
               'Redis has restarted or lost data, so no new call gets the lock during a grace period, in which an earlier ' +
                 'holder may still be running. The grace period ends by itself, so you need not act.',
@@ -256,7 +256,7 @@ function holderAndQueue({ state, queueLength, heldFor }: Contention): string {
   const [oldest, ...others] = state.holders;
   const duration = oldest?.since === undefined ? '' : ` for ${(heldFor / 1_000).toFixed(1)} s`;
   const holder =
-    oldest === undefined || oldest.name === GRACE_PERIOD ? '' : `, held by ${oldest.name}${duration}`;
+    oldest === undefined || oldest.closedBy === 'gracePeriod' ? '' : `, held by ${oldest.name}${duration}`;
   const more = others.length === 0 ? '' : ` and ${others.length} more`;
   return `, ${queueLength} in the queue${holder}${more}`;
 }

@@ -160,6 +160,7 @@ export class LockAcquirer {
       this.callParts,
     );
     locked.args = call.args;
+    locked.isLeader = call.isLeader;
     return locked;
   }
 

@@ -23,7 +23,7 @@ import type { LockOptions } from '../../contracts/options/lock-options.js';
 import { logFailure } from '../../utils/log-failure.js';
 import { Logger } from '../../utils/logger.js';
 import type { LockStrategyProvider } from '../execution/lock-strategy.provider.js';
-import { LEADER_LABEL } from '../diagnostics/call-history.js';
+import { LEADER_LABEL } from '../call/call-spec.js';
 import type { Lease } from '../call/lease.js';
 import type { LockRuntime } from '../runtime/lock-runtime.js';
 
@@ -90,11 +90,10 @@ export class LeaderElection {
   async run(): Promise<void> {
     const { withdrawal: signal, quotedKey } = this;
     const { key, label, template, options, retryDelay, hasCaller } = this.candidate;
-    // Lists of locks recognize a leader by the label `LockService.lead`, even across processes. So a `@Leader` method uses that label too,
-    // also in its ordinary lock events. The method's own name is passed in `method`.
     const call = {
       keys: [key],
       label: LEADER_LABEL,
+      isLeader: true,
       method: label === LEADER_LABEL ? undefined : label,
       options: { ...options, waitTime: Infinity },
       template,

@@ -8,7 +8,8 @@
 import { MAX_LISTED } from '../../contracts/lock-list.js';
 import type { Notice, PostedNotice } from '../../contracts/trouble-notices.js';
 import type { LockState } from '../../contracts/lock-strategy.js';
-import { LEADER_LABEL, usualDuration } from '../../core/diagnostics/call-history.js';
+import { isLeaderReport } from '../../core/call/call-spec.js';
+import { usualDuration } from '../../core/diagnostics/call-history.js';
 import type { CallList, TrackedLock, LockTracker } from '../../core/diagnostics/lock-tracker.js';
 import { LOST_WEIGHT, MAY_BE_STUCK_WEIGHT, WANTED_WEIGHT, weightOfHold } from './key-ranking.js';
 import { callMatcher } from './model/key-search.js';
@@ -201,7 +202,7 @@ export function lockStateFromNotices(posters: readonly KeysAnswer[], key: string
 function weightOf({ holders, waiters, turnedAway, lost, starves, waiterStarves }: KeyReport): number {
   if ((lost ?? starves ?? waiterStarves) !== undefined || holders.some(({ isLost }) => isLost))
     return LOST_WEIGHT;
-  if (waiters.at(0)?.label === LEADER_LABEL) return MAY_BE_STUCK_WEIGHT;
+  if (isLeaderReport(waiters.at(0))) return MAY_BE_STUCK_WEIGHT;
   if (waiters.length + turnedAway.length > 0) return WANTED_WEIGHT + (waiters.at(0)?.waited ?? 0);
   return weightOfHold(holders.at(0)?.held ?? 0);
 }

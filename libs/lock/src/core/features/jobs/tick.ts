@@ -1,7 +1,7 @@
 /** A **tick** is one scheduled time of a job. A server **claims** a tick by locking a key for it, so that only one server runs it. */
 import { hash } from 'node:crypto';
 import { MAX_KEY_BYTES } from '../../../contracts/keys/lock-key.js';
-import { HELD_AT_LEAST, type LockStrategy } from '../../../contracts/lock-strategy.js';
+import type { LockStrategy } from '../../../contracts/lock-strategy.js';
 
 /**
  * One scheduled time of a job, which is the same on all servers. Both fields are milliseconds since 1970. They are part of the key that a
@@ -50,5 +50,5 @@ export function claimKey({ at, until }: Tick, key: string): string {
  */
 export async function isClaimed(strategy: LockStrategy, key: string, tick: Tick): Promise<boolean> {
   const claim = await strategy.inspect?.(claimKey(tick, key));
-  return claim?.holders?.some(({ name }) => name === HELD_AT_LEAST) === true;
+  return claim?.holders?.some(({ closedBy }) => closedBy === 'holdAtLeast') === true;
 }

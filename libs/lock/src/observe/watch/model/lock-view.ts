@@ -2,7 +2,8 @@
  * Builds the view of one lock for the dashboard and the CLI. Each process reports its own holders and waiters, and the store reports the
  * order of the queue and any holders whose process has died. This file merges those reports.
  */
-import { LEADER_LABEL, STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
+import { isLeaderReport } from '../../../core/call/call-spec.js';
+import { STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
 import type { ListedHolder, ListedProcess, ListedWaiter } from '../../../contracts/lock-list.js';
 import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
 import type { Hold, LockRow, Sibling } from './dashboard.types.js';
@@ -168,8 +169,8 @@ export function buildLockView(given: LockViewParts): LockView {
 }
 
 /** Whether only the store knows this holder, and no process has reported it. The holder's process may then have unknown waiters, too. */
-function isOnlyInStore({ process, label }: ListedHolder): boolean {
-  return process.isAsked === false || (process === UNNAMED && label !== HELD_AT_LEAST);
+function isOnlyInStore({ process, closedBy }: ListedHolder): boolean {
+  return process.isAsked === false || (process === UNNAMED && closedBy !== 'holdAtLeast');
 }
 
 /**
@@ -202,7 +203,7 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
  */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
-  return [...holders, ...(isUnknown ? queue : [])].some(({ label }) => label === LEADER_LABEL);
+  return [...holders, ...(isUnknown ? queue : [])].some(isLeaderReport);
 }
 
 function isLost({ lost, holders }: KeyReport): boolean {
@@ -292,7 +293,12 @@ function holdersOf({
     const [known] = place < 0 ? [] : reportedHolders.splice(place, 1);
     if (known !== undefined) return { ...known.holder, remaining: storeHolder.remaining };
     if (reports.get(name)?.isClosed)
-      return { label: HELD_AT_LEAST, process: UNNAMED, remaining: storeHolder.remaining };
+      return {
+        label: HELD_AT_LEAST.name,
+        closedBy: 'holdAtLeast',
+        process: UNNAMED,
+        remaining: storeHolder.remaining,
+      };
     const held = heldFor ?? (since && Math.max(0, Date.now() - since.getTime()));
     const process = processes.get(name) ?? processOf(name, hasPeers);
     // In place of a process, the store may name a reason why nobody can take the lock: the option `holdAtLeast`, or a recent restart of the

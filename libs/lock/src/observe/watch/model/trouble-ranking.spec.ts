@@ -65,7 +65,7 @@ describe('a lock', () => {
     if (holder === undefined) throw new Error('It has no holder.');
     const leader = { isLed: true };
     expect(lookAt(lane('feed', 0, [MINUTE, MINUTE], leader))).toEqual([]);
-    const kept = { holders: [{ ...holder, label: 'holdAtLeast of an earlier holder', held: undefined }] };
+    const kept = { holders: [{ ...holder, closedBy: 'holdAtLeast' as const, held: undefined }] };
     expect(lookAt(lane('feed', 0, [MINUTE], kept))).toEqual([]);
     const several = { holders: [holder, { ...holder, held: 100 }] };
     expect(lookAt(lane('feed', 0, [200], several))).toEqual([]);

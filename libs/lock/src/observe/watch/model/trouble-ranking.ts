@@ -2,9 +2,9 @@
  * Decides which locks are in trouble, and puts the worst first. A list shows only some of the locks, so it must begin with those that an
  * operator should look at.
  */
-import { LEADER_LABEL, RECENT_MS, STEP } from '../../../core/diagnostics/call-history.js';
+import { isLeaderReport } from '../../../core/call/call-spec.js';
+import { RECENT_MS, STEP } from '../../../core/diagnostics/call-history.js';
 import { isBehind, waitingBehind, type LockTrouble } from '../../../contracts/lock-list.js';
-import { HELD_AT_LEAST } from '../../../contracts/lock-strategy.js';
 import type { LockView } from './lock-view.js';
 import { wasReleased } from './formatting.js';
 
@@ -111,7 +111,7 @@ function starvingFor({ starves, holders, trouble }: LockView): number {
 }
 
 function hasLeaderCandidate({ queue }: LockView): boolean {
-  return queue[0]?.label === LEADER_LABEL;
+  return isLeaderReport(queue[0]);
 }
 
 function troubleOf(view: LockView): LockTrouble | undefined {
@@ -175,7 +175,7 @@ function isContended(view: LockView): boolean {
 function isStuck(view: LockView): boolean {
   const { holders, waiters, past, rate, normalHold = 0, refusedFor = 0 } = view;
   if (view.isLed === true) return false;
-  if (holders.length === 0 || holders.some(({ label }) => label === HELD_AT_LEAST)) return false;
+  if (holders.length === 0 || holders.some(({ closedBy }) => closedBy === 'holdAtLeast')) return false;
   // Estimates for how long a call on another server has held the lock, in case the store doesn't know. `quorumLock()` doesn't record that
   // time, and neither does `typeormLock()` on MySQL and MariaDB. The estimate (`unchanged`) is for how long other calls have been failing
   // to get the lock. A job that skips its run doesn't add to the estimate.
@@ -208,7 +208,7 @@ function isBlocking({
   timeouts = [],
 }: LockView): boolean {
   const held = Math.min(
-    ...holders.map((holder) => (holder.label === HELD_AT_LEAST ? 0 : (holder.held ?? 0))),
+    ...holders.map((holder) => (holder.closedBy === 'holdAtLeast' ? 0 : (holder.held ?? 0))),
   );
   if (holders.length === 0 || held <= MIN_CROWDED_MS) return false;
   if (timeouts.some(({ to }) => to < Math.min(held, RECENT_MS))) return true;

@@ -5,7 +5,7 @@
 import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
 import { LockUnavailableError } from '../../../contracts/lock-error.js';
 import { MAX_LISTED } from '../../../contracts/lock-list.js';
-import { HELD_AT_LEAST, type LockState, type LockStrategy } from '../../../contracts/lock-strategy.js';
+import type { LockState, LockStrategy } from '../../../contracts/lock-strategy.js';
 import type { PostedNotice } from '../../../contracts/trouble-notices.js';
 import type { LockTracker } from '../../../core/diagnostics/lock-tracker.js';
 import { keyMatcher } from '../model/key-search.js';
@@ -159,6 +159,6 @@ async function listOf(
     ...all.filter(({ key, holders }) => hasKey(key) || holders.some(({ name }) => isNamed(name))),
   ];
   const isHeld = ({ key, holders }: LockState): boolean =>
-    !key.startsWith('@tick:') && holders.some(({ name }) => name !== HELD_AT_LEAST);
+    !key.startsWith('@tick:') && holders.some(({ closedBy }) => closedBy !== 'holdAtLeast');
   return new Map(locks.filter(isHeld).map((lock) => [lock.key, lock]));
 }

@@ -1,4 +1,4 @@
-import { HELD_AT_LEAST, type LockState } from '../../../contracts/lock-strategy.js';
+import type { LockState } from '../../../contracts/lock-strategy.js';
 import { MIN_STUCK_MS } from '../model/trouble-ranking.js';
 
 /** How many keys are looked up in the store as one group. */
@@ -61,8 +61,8 @@ export class RecentlyFreeKeys {
  */
 function timeUntilStuck(storeState: LockState | undefined): number {
   if (storeState === undefined || storeState.waiters.length > 0) return 0;
-  const ages = storeState.holders.map(({ name, heldFor = Infinity }) =>
-    name === HELD_AT_LEAST ? 0 : heldFor,
+  const ages = storeState.holders.map(({ closedBy, heldFor = Infinity }) =>
+    closedBy === 'holdAtLeast' ? 0 : heldFor,
   );
   return MIN_STUCK_MS - Math.max(0, ...ages);
 }
