@@ -102,6 +102,8 @@ export class TransactionsOfCall implements CallTransactions {
       if (transaction !== this.lockTransaction || transaction === this.standIn)
         stopDepending = transaction.dependOn(() => [call.signal]);
       transaction.waitForRunningCalls();
+      if (transaction.root.call === call && transaction.openSavepoints === 0)
+        transaction.lastingFences = request.fences;
       for (const hold of call.holds) hold.transaction = transaction;
       const result = await (running = this.runIn(transaction, () => work(transaction.link)));
       if (transaction.root.call === call) await transaction.settle(options.ttl);

@@ -72,21 +72,40 @@ export async function writeFences(
 }
 
 /**
- * Runs a call with `transaction: true` inside a transaction that is open already. The call gets a savepoint, writes its locks' tokens into
- * the lock table (`steps.fence`), and runs its method (`steps.work`). If the transaction commits before the savepoint begins,
+ * Runs a call with `transaction: true` inside a transaction that is open already. The call gets a savepoint, writes the fences that the
+ * transaction lacks (`steps.fence`), and runs its method (`steps.work`). If the transaction commits before the savepoint begins,
  * `steps.afresh` starts the call over.
  */
 export function joinFenced<T>(
   transaction: Transaction,
   request: TransactionRequest,
-  steps: { fence(): Promise<void>; work(): Promise<T>; afresh(): Promise<T> },
+  steps: { fence(request: TransactionRequest): Promise<void>; work(): Promise<T>; afresh(): Promise<T> },
 ): Promise<T> {
   transaction.noteKey(keysOf(request));
   const fenced = async (): Promise<T> => {
-    await steps.fence();
+    const fences = withoutLasting(request.fences, transaction);
+    if (fences.length === request.fences.length) await steps.fence(request);
+    else if (fences.length > 0) await steps.fence({ ...request, fences });
+    else request.signal.throwIfAborted();
     return steps.work();
   };
   return transaction.runCall(fenced, () => steps.afresh());
+}
+
+/** The tokens of `Transaction.lastingFences` by their keys. Made only for a nested call, of which a cart can have thousands. */
+const lastingTokens = new WeakMap<object, ReadonlyMap<string, number>>();
+
+/** Leaves out the fences whose rows stay locked until the transaction ends, so that no later holder can have written. */
+function withoutLasting(
+  fences: readonly TransactionFence[],
+  { lastingFences }: Transaction,
+): readonly TransactionFence[] {
+  if (lastingFences === undefined) return fences;
+  const tokens = lastingTokens.getOrInsertComputed(
+    lastingFences,
+    () => new Map(lastingFences.map(({ key, token }) => [key, token])),
+  );
+  return fences.filter(({ key, token }) => tokens.get(key) !== token);
 }
 
 /**
