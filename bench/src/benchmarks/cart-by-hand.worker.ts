@@ -1,3 +1,4 @@
+import type { DataSource } from 'typeorm';
 import { openRedlock } from '../contestants/redlock';
 import { sellCart, serveCarts, type SellCart } from './cart-shop';
 import { openDataSource } from './sale-shop';
@@ -6,13 +7,14 @@ const TTL = 10_000;
 
 serveCarts(async ({ database, redis }) => {
   const dataSource = await openDataSource(database);
+  const pipelined = await openDataSource(database, { pipeline: true });
   // With its default pause of 200 ms, overlapping carts would mostly sleep.
   const { redlock } = await openRedlock(redis, { retryDelay: 10, retryJitter: 10 });
   const unlocked: SellCart = (ids) => dataSource.transaction((manager) => sellCart(manager, ids));
   return {
     'no lock': unlocked,
-    'row locks': (ids) =>
-      dataSource.transaction((manager) => sellCart(manager, ids, { mode: 'pessimistic_write' })),
+    'row locks': withRowLocks(dataSource),
+    'row locks + pipeline': withRowLocks(pipelined),
     async redlock(ids) {
       const keys = ids.map((id) => `redlock:stock:${id}`);
       const lock = await redlock.acquire(keys, TTL);
@@ -20,3 +22,7 @@ serveCarts(async ({ database, redis }) => {
     },
   };
 });
+
+function withRowLocks(dataSource: DataSource): SellCart {
+  return (ids) => dataSource.transaction((manager) => sellCart(manager, ids, { mode: 'pessimistic_write' }));
+}

@@ -40,6 +40,26 @@ export async function sellCart(
   await manager.insert(OrderEntity, { buyer: String(process.pid) });
 }
 
+/** Sells one article of a checkout. */
+export async function sellArticle(
+  manager: EntityManager,
+  id: number,
+  lock?: FindOneOptions['lock'],
+): Promise<void> {
+  const { quantity } = await manager.findOneOrFail(StockEntity, { where: { id }, lock });
+  await manager.update(StockEntity, id, { quantity: quantity - 1 });
+}
+
+/** The checkout of all ways: it sells one article after another, in a fixed order, and inserts the order. */
+export async function checkOut(
+  manager: EntityManager,
+  ids: readonly number[],
+  sell: (id: number) => Promise<void>,
+): Promise<void> {
+  for (const id of ids.toSorted((one, other) => one - other)) await sell(id);
+  await manager.insert(OrderEntity, { buyer: String(process.pid) });
+}
+
 /** Makes this process a server that sells carts in the given ways. */
 export function serveCarts(open: (stores: Stores) => Promise<Readonly<Record<string, SellCart>>>): void {
   let ways: Readonly<Record<string, SellCart>> = {};

@@ -13,6 +13,7 @@ import { limit } from './limit';
 import { lockless } from './lockless';
 import { many } from './many';
 import { memory } from './memory';
+import { nested } from './nested';
 import { page } from './page';
 import { pool } from './pool';
 import { readers } from './readers';
@@ -28,6 +29,7 @@ export const ALL_BENCHMARKS: readonly Benchmark[] = [
   trips,
   cost,
   cart,
+  nested,
   checkout,
   uncontended,
   hot,

@@ -3,6 +3,7 @@ import { Injectable, Module } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { DistributedLock, LockModule, type LockStrategyFactory } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { lockedRow, typeormLock, typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DataSource } from 'typeorm';
 import {
@@ -15,7 +16,7 @@ import {
   type Stores,
 } from './sale-shop';
 
-export type LockedWay = 'redisLock' | 'typeormLock' | 'mapped row' | 'lockedRow';
+export type LockedWay = 'redisLock' | 'sqlLock' | 'typeormLock' | 'mapped row' | 'lockedRow';
 
 export interface LockedShop {
   readonly dataSource: DataSource;
@@ -25,12 +26,18 @@ export interface LockedShop {
 
 const WAIT_TIME = 60_000;
 
-/** Starts an application that sells with the decorator. `pause` is awaited inside the lock. */
+interface ShopOptions {
+  /** Awaited inside the lock. */
+  readonly pause?: () => Promise<void>;
+  readonly waitTime?: number;
+  readonly transaction?: boolean;
+}
+
+/** Starts an application that sells with the decorator. */
 export async function openLockedShop(
   way: LockedWay,
   { database, redis }: Stores,
-  pause?: () => Promise<void>,
-  waitTime = WAIT_TIME,
+  { pause, waitTime = WAIT_TIME, transaction = true }: ShopOptions = {},
 ): Promise<LockedShop> {
   const dataSource = await openDataSource(database);
   const { manager } = dataSource;
@@ -41,14 +48,14 @@ export async function openLockedShop(
   class Shop implements LockedShop {
     readonly dataSource = dataSource;
 
-    @DistributedLock('stock:<id>', { transaction: true, waitTime })
+    @DistributedLock('stock:<id>', { transaction, waitTime })
     async sell(id: number, buyer: string): Promise<string | undefined> {
       const stock = await read(id);
       if (pause !== undefined) await pause();
       return (await sellFrom(manager, stock, [buyer]))[0];
     }
 
-    @DistributedLock('stock:<id>', { transaction: true, waitTime, batch: BATCH })
+    @DistributedLock('stock:<id>', { transaction, waitTime, batch: BATCH })
     async sellAll(id: number, buyers: string[]): Promise<(string | undefined)[]> {
       return sellFrom(manager, await read(id), buyers);
     }
@@ -67,6 +74,7 @@ export async function openLockedShop(
 /** Locks may use the whole pool, as transactions by hand do. */
 function strategyOf(way: LockedWay, redis: string): LockStrategyFactory {
   if (way === 'redisLock') return redisLock({ url: redis, afterRestart: 'seen' });
+  if (way === 'sqlLock') return sqlLock({ dataSource: 'default' });
   return typeormLock({
     maxConnections: POOL_SIZE,
     resources: way === 'typeormLock' ? {} : { stock: StockEntity },

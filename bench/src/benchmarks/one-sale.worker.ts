@@ -56,7 +56,7 @@ serve({
       const shop =
         way === PEER
           ? await (await import('./peer-shop.js')).openPeerShop(stores, pause)
-          : await (await import('./locked-shop.js')).openLockedShop(way, stores, pause);
+          : await (await import('./locked-shop.js')).openLockedShop(way, stores, { pause });
       sell = (id, buyer) => shop.sell(id, buyer);
       return;
     }

@@ -21,7 +21,7 @@ export async function rush(settings: Settings): Promise<Report> {
   const server = await startPostgres();
   const results = new Map<RushWay, RushResult>();
   try {
-    const books = await openDataSource(server.url, [SpeedUpDistributedLockRows1798329600000]);
+    const books = await openDataSource(server.url, { migrations: [SpeedUpDistributedLockRows1798329600000] });
     await books.runMigrations();
     await books.synchronize();
     await books.manager.insert(StockEntity, { id: STOCK_ID, quantity: 1_000_000 });

@@ -36,7 +36,7 @@ async function open({ way, stores }: { readonly way: RushWay; readonly stores: S
   } else {
     // The process of the row lock never loads the library.
     const { openLockedShop } = await import('./locked-shop.js');
-    const shop = await openLockedShop(way, stores, undefined, DEFAULT_WAIT_TIME);
+    const shop = await openLockedShop(way, stores, { waitTime: DEFAULT_WAIT_TIME });
     dataSource = shop.dataSource;
     sell = () => shop.sell(STOCK_ID, 'buyer');
   }

@@ -6,7 +6,7 @@ const FULL = 1_000_000_000;
 
 /** Makes the tables, and articles from 1 on that no turn sells out. */
 export async function openBooks(url: string, articles = 1): Promise<DataSource> {
-  const books = await openDataSource(url, [SpeedUpDistributedLockRows1798329600000]);
+  const books = await openDataSource(url, { migrations: [SpeedUpDistributedLockRows1798329600000] });
   await books.runMigrations();
   await books.synchronize();
   const stocks = Array.from({ length: articles }, (_, index) => ({ id: index + 1, quantity: FULL }));

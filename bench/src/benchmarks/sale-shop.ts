@@ -65,7 +65,10 @@ export function noteRun(sales: number): void {
 
 export function openDataSource(
   url: string,
-  migrations: DataSourceOptions['migrations'] = [],
+  {
+    migrations = [],
+    pipeline = false,
+  }: { readonly migrations?: DataSourceOptions['migrations']; readonly pipeline?: boolean } = {},
 ): Promise<DataSource> {
   const isPostgres = url.startsWith('postgres');
   return new DataSource({
@@ -75,7 +78,7 @@ export function openDataSource(
     migrations,
     poolSize: POOL_SIZE,
     // Connections stay open while other ways have their turns.
-    extra: isPostgres ? { idleTimeoutMillis: 0 } : {},
+    extra: isPostgres ? { idleTimeoutMillis: 0, pipeline } : {},
   }).initialize();
 }
 

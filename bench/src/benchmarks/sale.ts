@@ -31,6 +31,8 @@ const BASE = 'row lock';
 const BY_HAND = [BASE, PEER, 'redlock', 'batch by hand', 'one statement'];
 const OURS = ['redisLock', 'typeormLock', 'lockedRow'];
 const BATCHED = OURS.map((way) => `${way} + batch`);
+const WITHOUT_TRANSACTION = ['redisLock without transaction', 'sqlLock without transaction'];
+const LOCKED = [...OURS, ...WITHOUT_TRANSACTION, ...BATCHED];
 const PROCESSES = 2;
 /** Callers per process, and their share of the time. With many callers, a call of the slow ways takes most of a second. */
 const CROWDS = [
@@ -48,7 +50,7 @@ const RUN_UP = 30;
 export const sale: Benchmark = {
   name: 'sale',
   subject: 'two servers sell one article: read the stock, save it, insert an order',
-  seconds: 225,
+  seconds: 250,
   run,
 };
 
@@ -75,7 +77,7 @@ interface Market {
 
 async function run(settings: Settings): Promise<Report> {
   const redis = await settings.startRedis();
-  const ways = [...BY_HAND, ...OURS, ...BATCHED].filter((way) => way === BASE || isWanted(settings, way));
+  const ways = [...BY_HAND, ...LOCKED].filter((way) => way === BASE || isWanted(settings, way));
   const seconds = (settings.seconds * COUNTED_SHARE) / (DATABASES.length * ways.length * ROUNDS);
   const standings: Standing[] = [];
   for (const { name, start } of DATABASES) {
@@ -112,8 +114,7 @@ async function withMarket(
   const byHand = new Team('benchmarks/sale-by-hand.worker', PROCESSES);
   const ours = new Team('benchmarks/sale.worker', PROCESSES);
   const peer = new Team('benchmarks/sale-peer.worker', PROCESSES);
-  const teamOf = (way: string): Team =>
-    [...OURS, ...BATCHED].includes(way) ? ours : way === PEER ? peer : byHand;
+  const teamOf = (way: string): Team => (LOCKED.includes(way) ? ours : way === PEER ? peer : byHand);
   try {
     await Promise.all([byHand, peer, ours].map((team) => team.ask('open', network.stores)));
     await warmUp({ books, teamOf, delay: 0 });
@@ -133,8 +134,7 @@ async function warmUp(market: Market): Promise<void> {
       'The check of the books lets the absence of a lock pass: nothing here would prove anything.',
     );
   }
-  for (const way of [...BY_HAND, ...OURS, ...BATCHED])
-    await turn(market, way, 10, 0.7).catch(() => undefined);
+  for (const way of [...BY_HAND, ...LOCKED]) await turn(market, way, 10, 0.7).catch(() => undefined);
 }
 
 async function play(
