@@ -17,6 +17,7 @@ import { fileOf, metadataOf, tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
 import { loaderOf } from './page';
 import { FIRST_PAGES } from './first-pages';
+import { addedToReadme } from './readme-module';
 
 const load = loaderOf(FIRST_PAGES);
 
@@ -239,4 +240,26 @@ describe.each(['typeormLock', 'redisLock'])('the first pages with %s', (strategy
       feed.close().closeAllConnections();
     }
   });
+});
+
+it("undoes the sale of an order that fails, also with the README's setup for both kinds of lock", async () => {
+  const postgres = await sharedPostgres();
+  const locks = { strategy: sqlLock({ dataSource: 'default' }), transactions: typeormTransactions() };
+  const defaults = { transaction: false, waitTime: 60_000 };
+  const page = 'docs/lock-a-write.md';
+  const app = await Test.createTestingModule(
+    addedToReadme(page, load, postgres.url, { ...locks, defaults }),
+  ).compile();
+  try {
+    await app.init();
+    const db = app.get(DataSource);
+    await db.query(`${tablesOf(page).join('')} INSERT INTO stock VALUES (1, 20)`);
+    const place = (id: string) => app.get(classOf('Orders')).place({ id, stock: 1 });
+    await expect(place('x'.repeat(101))).rejects.toThrow('too long');
+    await place('a');
+    expect(await db.query('SELECT quantity FROM stock')).toEqual([{ quantity: 19 }]);
+  } finally {
+    await app.close();
+    await postgres.stop();
+  }
 });
