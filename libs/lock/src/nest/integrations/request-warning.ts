@@ -24,11 +24,11 @@ const WRITING_METHODS = new Set(['POST', 'PUT', 'PATCH', 'DELETE']);
 /** Each host gets its own warning, or a harmless search would hide the payment after it. A method that sends webhooks has endless hosts. */
 const MAX_HOSTS_PER_METHOD = 5;
 
-const SET_OPTION = 'give the lock transaction: false. A failed call then keeps its earlier writes.';
+const SET_OPTION = 'Or give the lock transaction: false. A failed call then keeps its earlier writes.';
 
 const MOVE_KEY =
-  'lock the method with sqlLock() or redisLock() and no transaction, because a lock of typeormLock() is always one. The key then no ' +
-  'longer locks its row, and you must stop all servers to move it: see docs/guides/choosing-a-strategy.md#change-the-strategy.';
+  'Or lock the method with sqlLock() or redisLock(), because a lock of typeormLock() is always a transaction. The key then no longer ' +
+  'locks its row, and you must stop all servers to move it: see docs/guides/choosing-a-strategy.md#change-the-strategy.';
 
 export class RequestWarning {
   /** The hosts that each method has had its warning for, by the method's label. */
@@ -62,8 +62,9 @@ export class RequestWarning {
     new Logger('DistributedLock').warn(
       `${call.label} sent ${method} to ${printable(host)} while its writes were uncommitted. A fault can undo the writes, but not the ` +
         'request, so a retry sends it again. If the request can wait, send it in afterCommit(). If the writes must be stored first, ' +
-        `as for a payment, ${isAlwaysTransaction ? MOVE_KEY : SET_OPTION} See docs/guides/payments.md. If the request is ` +
-        'harmless to repeat, send it in outsideLocks(), or turn this warning off with integrations: { requests: false }.',
+        'as for a payment, make them in a locked call of their own, and send the request after that call: see docs/guides/payments.md. ' +
+        `${isAlwaysTransaction ? MOVE_KEY : SET_OPTION} If the request is harmless to repeat, send it in outsideLocks(), or turn this ` +
+        'warning off with integrations: { requests: false }.',
     );
   }
 }
