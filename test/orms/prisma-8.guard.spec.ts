@@ -614,7 +614,8 @@ describe.each([true, false])('withTransaction(), with transaction: %s', (transac
     const { begin, run, isHeld } = await open();
     const receipts: string[] = [];
     const send = (name: string) => afterCommit(() => receipts.push(name));
-    await caught(begin(async () => run(() => send('locked')).then(fails)));
+    await caught(begin(async () => run(() => 0).then(fails)));
+    await caught(begin(async (on) => sell(on, 1).then(() => (send('undone'), fails()))));
     expect(isHeld('stock')).toBe(false);
     await begin(async () => {
       await caught(begin(async () => (send('inner'), fails())));
@@ -624,6 +625,39 @@ describe.each([true, false])('withTransaction(), with transaction: %s', (transac
     });
     await eventually('the receipt', () => receipts.length > 0);
     expect(receipts).toEqual(['outer']);
+  });
+
+  it('runs afterCommit() after its rollback if the writes were on db, and so are stored', async () => {
+    const { db, begin, run } = await open();
+    const receipts: number[] = [];
+    const sellOnDb = (id: number) => sell(db, id).then(() => afterCommit(() => receipts.push(id)));
+    await caught(begin(() => run(() => sellOnDb(1)).then(fails)));
+    await caught(begin(() => sellOnDb(2).then(fails)));
+    await eventually('both receipts', () => receipts.length === 2);
+    expect(await idsOf('Sale')).toEqual([1, 2]);
+  });
+
+  it('keeps a lock until the outer of two has ended', async () => {
+    const { begin, run, isHeld } = await open();
+    expect(await begin(() => begin(() => run(() => 0)).then(() => isHeld('stock')))).toBe(true);
+  });
+
+  it('releases the locks of each transaction on a connection that a helper has requested with undefined', async () => {
+    const { db, run, isHeld } = await open();
+    const connection = await (
+      db.runtime().connection as (
+        options: undefined,
+      ) => ReturnType<ReturnType<typeof db.runtime>['connection']>
+    )(undefined);
+    const held: boolean[] = [];
+    for (const end of ['commit', 'rollback'] as const) {
+      const manual = await connection.transaction();
+      await run(() => 0);
+      await manual[end]();
+      held.push(isHeld('stock'), await run(() => 0).then(() => isHeld('stock')));
+    }
+    await connection.release();
+    expect(held).toEqual([false, false, false, false]);
   });
 
   it('keeps no lock of its caller, of outsideLocks(), or of code after a transaction without a callback', async () => {

@@ -5,7 +5,8 @@
  * then `connection.transaction()`, and then runs the callback. So an async context that `transaction()` enters reaches the callback, and
  * because of the first `await`, it doesn't reach the function's caller.
  *
- * The library only observes such a transaction, even if the client has a data layer: the queries of the plain client never join it.
+ * The library only observes such a transaction, even if the client has a data layer: the queries of the plain client never join it. So
+ * its rollback undoes none of their writes, and mustn't drop the `afterCommit()` work that may announce them.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
@@ -20,7 +21,7 @@ import { wrapMethod } from '../../utils/wrap-method.js';
 import type { Openings } from './opening.js';
 import type { Connection, Runtime } from './private-members.js';
 
-/** One call of `withTransaction()`. */
+/** The transaction of one call of `withTransaction()`. */
 interface Call {
   /** Set once the BEGIN has succeeded. */
   own?: ObservedTransaction;
@@ -62,27 +63,36 @@ export class RuntimeTransactions implements AmbientContext {
     return placeInside(this.openCalls());
   }
 
+  /** Tells the transactions around the running code of a statement on the plain client. `sql` is undefined for a whole connection. */
+  noteBeside(sql?: string): void {
+    for (const { own } of this.calls.getStore() ?? []) own?.noteBeside(sql);
+  }
+
   private openCalls(): readonly Call[] {
     return this.calls.getStore()?.filter(({ own }) => own?.hasEnded === false) ?? [];
   }
 
-  /** Gets the runtime's connection for one call, and follows its transaction. */
+  /** Gets a connection of the runtime, and follows each of its transactions. */
   private async follow(request: () => Promise<object>): Promise<object> {
-    const call: Call = {};
-    const opening = { connect: (): Promise<Connection> => this.connect((own) => (call.own = own)) };
+    let latest: Call = {};
+    const opening = { connect: (): Promise<Connection> => this.connect((own) => (latest.own = own)) };
     const connection = await this.openings.provide(opening, request);
     wrapMethod(connection, 'transaction', (begin, args) => {
-      const beginning = begin(...args);
+      const call = (latest = {});
+      const beginning = Promise.try(begin, ...args) as Promise<object>;
       this.calls.enterWith([...this.openCalls(), call]);
-      return beginning;
+      return beginning.then((transaction) => endAfter(transaction, ['commit', 'rollback'], () => call));
     });
-    // `withTransaction()` awaits one of these, so its caller finds the locks free. `own` knows whether it has seen a COMMIT.
-    for (const name of ['release', 'destroy'])
-      wrapMethod(connection, name, (end, args) =>
-        Promise.try(end, ...args).finally(() => call.own?.end(false)),
-      );
-    return connection;
+    // At a timeout, Prisma ends the transaction without those methods.
+    return endAfter(connection, ['release', 'destroy'], () => latest);
   }
+}
+
+/** Makes each of these methods release the transaction's locks before it resolves. `own` knows whether it has seen a COMMIT. */
+function endAfter(object: object, methods: readonly string[], call: () => Call): object {
+  for (const name of methods)
+    wrapMethod(object, name, (end, args) => Promise.try(end, ...args).finally(() => call().own?.end(false)));
+  return object;
 }
 
 /**

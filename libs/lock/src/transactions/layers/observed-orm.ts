@@ -121,7 +121,15 @@ export class ObservedOrm implements AmbientContext {
     const { source } = this;
     const { rawLevels } = own;
     const noteNewLock = own.noteNewLock.bind(own);
-    return new Transaction({ begunBy: 'application', source, noteNewLock, isAmong, rawLevels });
+    const hasWritesBeside = (): boolean => own.hasWritesBeside;
+    return new Transaction({
+      begunBy: 'application',
+      source,
+      noteNewLock,
+      isAmong,
+      rawLevels,
+      hasWritesBeside,
+    });
   }
 }
 

@@ -5,6 +5,7 @@
 import { isPromise } from 'node:util/types';
 import { rowsOf } from '../../sql/response-rows.js';
 import type { SqlFamily } from '../../sql/sql-text-analysis.js';
+import { onlyReads } from '../../sql/statement-effects.js';
 import { rollbackExtentOf } from '../state/statement-failures.js';
 import {
   commitGuarded,
@@ -80,6 +81,8 @@ export class ObservedTransaction implements ApplicationTransaction {
   /** If set, the transaction is rolled back instead of committed, and its COMMIT rejects with this error. */
   deferredError: Error | undefined;
   isCommitted = false;
+  /** Whether the transaction's code may have written on another connection, which no rollback undoes: see {@link noteBeside}. */
+  hasWritesBeside = false;
   readonly rawLevels = new RawLevels();
   /** Whether the database has rolled back all or a part of the transaction, although the client may report a commit. */
   private isRolledBack = false;
@@ -98,6 +101,11 @@ export class ObservedTransaction implements ApplicationTransaction {
 
   get isOpen(): boolean {
     return !this.hasEnded && !this.hasEndResponse;
+  }
+
+  /** Records a statement that the transaction's code sends on another connection. Without `sql`, it may be any statement. */
+  noteBeside(sql: string | undefined): void {
+    this.hasWritesBeside ||= sql === undefined || !onlyReads(sql);
   }
 
   send<T>(given: SentStatement, send: () => Promise<T>): Promise<T> {

@@ -92,6 +92,8 @@ export interface Link extends EndingSteps, MethodHooks {
   };
   /** The savepoints that the application has begun with its own SQL, as in `query('SAVEPOINT mine')`. */
   readonly rawLevels?: RawLevels;
+  /** Whether the transaction's code is known to have written on another connection. Those writes are stored even after a rollback. */
+  hasWritesBeside?(): boolean;
   /** Called before a savepoint begins. Returns the function that begins it, or undefined if the library's own SQL will do. */
   nextSavepoint?(): SavepointMaker | undefined;
   /** Rejects if the database would reject a RELEASE of the newest savepoint. */
