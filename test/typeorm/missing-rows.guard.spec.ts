@@ -123,6 +123,18 @@ describeWithTwin('MySQL', 'a key that names no row', (bench, isPostgres) => {
     expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 0 });
   });
 
+  it('rolls back such a caller also if the row was found missing before the caller began', async () => {
+    const locks = await start({ stock: { entity: Stock, notFound } });
+    const { manager } = bench.dataSource;
+    const cachedLookup = locks.run('stock:2', () => 1);
+    await cachedLookup.catch(() => undefined);
+    const transfer = () => manager.update(Stock, 1, { quantity: 5 }).then(() => cachedLookup);
+    await expect(locks.run('cart:1', transfer, { noRollbackFor: [NotFoundException] })).rejects.toThrow(
+      'No stock',
+    );
+    expect(await manager.findOneBy(Stock, { id: 1 })).toMatchObject({ quantity: 0 });
+  });
+
   describe('with a constant as the error of notFound', () => {
     const refusal = new NotFoundException('No such login.');
     const quantity = async () => (await bench.dataSource.manager.findOneByOrFail(Stock, { id: 1 })).quantity;

@@ -5,7 +5,7 @@
  * `notFound` of `typeormLock()` replaces the `LockError` for a missing row with an application's error, such as a `NotFoundException`. Such
  * a **miss** rolls back too. Otherwise a transfer to a missing account would commit its debit.
  *
- * `notFound` may return a constant, which a login also throws for a wrong password. So misses are numbered, and an error counts as a miss
+ * `notFound` may return a constant, which a login also throws for a wrong password. So misses are numbered, and a constant counts as a miss
  * only for the methods that were running when `notFound` returned it. The async context can't tell which of those methods has met the
  * missing row, because the error may reach a method through `outsideLocks()` or a shared promise.
  */
@@ -13,17 +13,24 @@ import { processGlobal } from '../../utils/process-global.js';
 import { LockError } from '../lock-error.js';
 import type { LockOptions } from './lock-options.js';
 
-const misses = processGlobal('misses', () => ({
-  count: 0,
-  /** The number of the latest miss of each error. */
-  numbers: new WeakMap<object, number>(),
-  reused: new WeakSet<object>(),
-}));
+interface Miss {
+  /** The number of the error's latest miss. */
+  readonly number: number;
+  /** Whether `notFound` returns this very object again. Undefined until that is known. */
+  isConstant: boolean | undefined;
+  readonly makeAgain: () => unknown;
+}
 
-/** Records an error that `notFound` has returned, and returns that error. */
-export function noteMiss(error: Error): Error {
-  if (misses.numbers.has(error)) misses.reused.add(error);
-  misses.numbers.set(error, (misses.count += 1));
+const misses = processGlobal('misses', () => ({ count: 0, byError: new WeakMap<object, Miss>() }));
+
+/**
+ * Records an error that `notFound` has returned, and returns that error.
+ *
+ * @param makeAgain - calls `notFound` once more. That happens only if a method lists and throws the error of a miss before its begin.
+ */
+export function noteMiss(error: Error, makeAgain: () => unknown): Error {
+  const isConstant = misses.byError.has(error) || undefined;
+  misses.byError.set(error, { number: (misses.count += 1), isConstant, makeAgain });
   return error;
 }
 
@@ -33,13 +40,19 @@ export function countMisses(): number {
 }
 
 /** Whether `notFound` has returned this error since the method began. */
-export function isMiss(error: unknown, missesBefore: number): boolean {
-  return (misses.numbers.get(error as object) ?? 0) > missesBefore;
+export function isNewMiss(error: unknown, missesBefore: number): boolean {
+  return (misses.byError.get(error as object)?.number ?? 0) > missesBefore;
 }
 
-/** Whether `notFound` has returned this very object more than once. */
-export function isReusedForMisses(error: unknown): boolean {
-  return misses.reused.has(error as object);
+/** Whether `notFound` is known to return this very object again. */
+export function isConstantOfMisses(error: unknown): boolean {
+  return misses.byError.get(error as object)?.isConstant === true;
+}
+
+/** Whether `notFound` has made this error for one missing row. The method may have got it from a cached promise, long after the miss. */
+function isMadeForMiss(error: unknown): boolean {
+  const miss = misses.byError.get(error as object);
+  return miss !== undefined && !(miss.isConstant ??= miss.makeAgain() === error);
 }
 
 export function isListed(error: unknown, { noRollbackFor }: Pick<LockOptions, 'noRollbackFor'>): boolean {
@@ -52,5 +65,6 @@ export function keepsWrites(
   options: Pick<LockOptions, 'noRollbackFor'>,
   missesBefore: number,
 ): boolean {
-  return isListed(error, options) && !(error instanceof LockError) && !isMiss(error, missesBefore);
+  if (!isListed(error, options) || error instanceof LockError) return false;
+  return !isNewMiss(error, missesBefore) && !isMadeForMiss(error);
 }

@@ -6,7 +6,7 @@
  */
 import { HttpException } from '@nestjs/common';
 import type { LockOptions } from '../../contracts/options/lock-options.js';
-import { isListed, isMiss, isReusedForMisses } from '../../contracts/options/no-rollback-for.js';
+import { isListed, isNewMiss, isConstantOfMisses } from '../../contracts/options/no-rollback-for.js';
 import { Logger } from '../../utils/logger.js';
 import type { CallTransactions } from '../call/transaction-port.js';
 import { LogThrottle } from '../../utils/log-throttle.js';
@@ -49,7 +49,7 @@ export class RollbackWarning {
 
   /** Called when a call has failed. Warns if the call wrote something and then threw a 401, 403 or 429. */
   note(call: EndedCall, error: unknown, isBatch: boolean): void {
-    if (isMiss(error, call.missesBefore)) return this.noteMiss(call, error);
+    if (isNewMiss(error, call.missesBefore)) return this.noteMiss(call, error);
     if (!(error instanceof HttpException) || !REFUSALS.includes(error.getStatus())) return;
     if (!call.transactions.hasWritten || this.seen.has(error)) return;
     this.seen.add(error);
@@ -71,7 +71,7 @@ export class RollbackWarning {
 
   /** A missing row is meant to roll the call back. But if its error is a constant, the row may have been another call's. */
   private noteMiss(call: EndedCall, error: unknown): void {
-    if (isReusedForMisses(error) && isListed(error, call.options) && call.transactions.hasWritten)
+    if (isConstantOfMisses(error) && isListed(error, call.options) && call.transactions.hasWritten)
       this.warn(call, REUSED_ERROR);
   }
 

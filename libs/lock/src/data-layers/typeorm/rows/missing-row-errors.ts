@@ -26,13 +26,15 @@ export function ownErrorOf({ columns, notFound }: Resource, key: string): Error 
   if (notFound === undefined) return undefined;
   const [resource, ...segments] = key.split(':');
   const values = columns.map(({ property }, at) => [property, unescapeSegment(segments[at])] as const);
-  let error: unknown;
-  try {
-    error = notFound(Object.fromEntries(values));
-  } catch (thrown) {
-    error = thrown;
-  }
-  if (error instanceof Error || types.isNativeError(error)) return noteMiss(error);
+  const make = (): unknown => {
+    try {
+      return notFound(Object.fromEntries(values));
+    } catch (thrown) {
+      return thrown;
+    }
+  };
+  const error = make();
+  if (error instanceof Error || types.isNativeError(error)) return noteMiss(error, make);
   // `notFound` may be an async function by mistake. Its unhandled rejection would end the process.
   if (types.isPromise(error)) error.catch(() => undefined);
   return new LockConfigurationError(
