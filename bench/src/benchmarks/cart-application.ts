@@ -10,10 +10,6 @@ import type { Stores } from './sale-shop';
 
 export const LOCK_OPTIONS = { transaction: true, waitTime: 60_000 };
 
-export function keyPerArticle(ids: readonly number[]): string[] {
-  return ids.map((id) => `stock:${id}`);
-}
-
 export function withRedis({ redis }: Stores, takeAhead: boolean): LockModuleOptions {
   return {
     strategy: redisLock({ url: redis, afterRestart: 'seen', takeAhead }),

@@ -4,7 +4,7 @@ import { Injectable } from '@nestjs/common';
 import { DistributedLock, type LockModuleOptions } from 'nestjs-distributed-lock';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { FindOneOptions } from 'typeorm';
-import { keyPerArticle, LOCK_OPTIONS, startShop, withRedis } from './cart-application';
+import { LOCK_OPTIONS, startShop, withRedis } from './cart-application';
 import { sellCart, serveCarts, type SellCart } from './cart-shop';
 import { openDataSource, StockEntity, type Stores } from './sale-shop';
 
@@ -22,6 +22,10 @@ serveCarts(async (stores) => {
     'mapped rows + pipeline': await openShop(stores, mapped, { pipeline: true }),
   };
 });
+
+function keyPerArticle(ids: readonly number[]): string[] {
+  return ids.map((id) => `stock:${id}`);
+}
 
 /** Each cart is a new one, as in a shop, so its key is new to the lock table. */
 function keyPerCart(): string[] {
