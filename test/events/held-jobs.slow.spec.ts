@@ -412,6 +412,12 @@ describe.each([
     expect(await waiting()).toBe('1,2,3');
   });
 
+  it('does not bring back a held job that was removed', async () => {
+    const { queue, other, sell } = await start();
+    await sell(async () => (await queue.add(1)).remove());
+    expect(await other.getJobCounts()).toMatchObject({ waiting: 0, delayed: 0 });
+  });
+
   it('keeps a job in its place in an empty queue that is paused', async () => {
     const { queue, other, sell, waiting } = await start();
     await queue.pause();

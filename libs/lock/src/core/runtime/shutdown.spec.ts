@@ -75,6 +75,15 @@ describe('the shutdown', () => {
     expect(isSent).toBe(true);
   });
 
+  it('gives the work of afterCommit() three seconds if shutdownTimeout is shorter', async () => {
+    build(1_500);
+    let isSent = false;
+    const call = { keys: ['order:1'], label: 'Test.run', options: {} };
+    await runtime.executor.run(call, () => afterCommit(() => pause(1_700).then(() => (isSent = true))));
+    await runtime.shutdown.advanceTo('closing');
+    expect(isSent).toBe(true);
+  });
+
   it('waits for afterCommit() one shutdownTimeout in all, not one per phase', async () => {
     build(3_000);
     const call = { keys: ['order:1'], label: 'Test.run', options: {} };
