@@ -45,15 +45,15 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
   ),
   endingThat(
     'says "rolled back" of what is stored',
-    ['transactions/state/transaction-ending', 'this.mayBeStored ||= mayBeStored;', ''],
+    ['transactions/state/transaction-ending', 'this.mayBeStored ||= seen.mayBeStored === true;', ''],
     ['MariaDB', 'stores no write after a procedure that has rolled back'],
   ),
   endingThat(
     'advises a retry after a caught duplicate key',
     [
       'transactions/state/statement-failures',
-      'return { reason, remedy: CAUGHT_ERROR_ADVICE };',
-      'return { reason };',
+      'return { ...loss, remedy: CAUGHT_ERROR_ADVICE };',
+      'return loss;',
     ],
     ['PostgreSQL', 'follows rule 4 when a method catches a duplicate key and returns'],
   ),
