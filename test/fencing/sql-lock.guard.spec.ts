@@ -4,11 +4,12 @@ import { Test, type TestingModule } from '@nestjs/testing';
 import { getDataSourceToken } from '@nestjs/typeorm';
 import { ClsPluginTransactional, TransactionHost } from '@nestjs-cls/transactional';
 import { ClsModule } from 'nestjs-cls';
-import { currentLease, LockModule, LockService } from 'nestjs-distributed-lock';
+import { currentLease, type Lease, LockModule, LockService } from 'nestjs-distributed-lock';
 import { clsTransactions } from 'nestjs-distributed-lock/cls';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormTransactions } from 'nestjs-distributed-lock/typeorm';
 import { DATA_LAYERS } from '../support/cls/data-layers';
+import { Random } from '../support/random';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 
 const FENCED = { transaction: true, waitTime: 60_000 } as const;
@@ -97,6 +98,66 @@ describeOnDatabases('sqlLock with transaction: true', (bench, isPostgres) => {
       const { locks, count } = await open();
       const work = (): Promise<unknown> => count().then(() => locks.forceRelease('stock:1'));
       expect([await outcome(locks.run('stock:1', work, FENCED)), await quantity()]).toEqual(['LOCK_LOST', 0]);
+    });
+  });
+
+  describe('and a key that a server passes from call to call', () => {
+    it('commits the next call after the holder was released by force, and another server has taken the key', async () => {
+      const [one, other] = [await SHOPS['typeormTransactions'](), await SHOPS['typeormTransactions']()];
+      const rounds = 3;
+      for (let round = 0; round < rounds; round += 1) {
+        const key = `forced:${round}`;
+        const first = await one.locks.acquire(key);
+        const second = outcome(one.locks.run(key, one.count, FENCED));
+        await other.locks.forceRelease(key, { token: Number(first.token) });
+        const third = Promise.withResolvers<void>();
+        const sold = other.locks.run(key, () => other.count().then(() => third.resolve()), FENCED);
+        await third.promise;
+        await Promise.all([first.release(), sold]);
+        expect(await second).toBe('fine');
+      }
+      expect(await quantity()).toBe(2 * rounds);
+    });
+
+    it('has one holder at a time, rising tokens and no lost update, with mixed options', async () => {
+      const shops = [await SHOPS['typeormTransactions'](), await SHOPS['typeormTransactions']()];
+      const random = new Random(7);
+      const seen = { calls: 0, passed: 0, commits: 0, overlaps: 0, falls: 0 };
+      const outcomes = new Set<string>();
+      let holder: Lease | undefined;
+      let last = 0;
+
+      async function call({ locks, count }: Shop): Promise<void> {
+        const transaction = random.oneIn(3);
+        const extra = random.pick([
+          ...[{}, {}, {}, {}, { ttl: 120_000 }, { holdAtLeast: 15 }, { waitTime: 0 }, { waitTime: 20 }],
+          { signal: AbortSignal.timeout(random.between(0, 120)) },
+        ]);
+        const work = async (lease: Lease): Promise<void> => {
+          const token = Number(lease.tokens.get('hot'));
+          seen.calls += 1;
+          seen.passed += Number(token === last + 1);
+          seen.overlaps += Number(holder !== undefined);
+          seen.falls += Number(token <= last);
+          [holder, last] = [lease, token];
+          await (transaction ? count() : sleep(random.between(0, 2))).finally(() => (holder = undefined));
+        };
+        const keys = random.oneIn(10) ? ['another', 'hot'] : 'hot';
+        const result = await outcome(
+          locks.run(keys, work, { ...FENCED, ttl: 60_000, ...extra, transaction }),
+        );
+        outcomes.add(String(result));
+        if (result === 'fine') seen.commits += Number(transaction);
+        else await sleep(2);
+      }
+
+      const caller = async (shop: Shop): Promise<void> => {
+        while (seen.calls < 100 || seen.passed < 10) await call(shop);
+      };
+      await Promise.all(shops.flatMap((shop) => [shop, shop, shop, shop].map(caller)));
+      expect(seen).toMatchObject({ overlaps: 0, falls: 0, commits: await quantity() });
+      const timedOut = String(DOMException.TIMEOUT_ERR);
+      expect([...outcomes.difference(new Set(['fine', 'LOCK_BUSY', timedOut]))]).toEqual([]);
     });
   });
 });

@@ -303,7 +303,7 @@ export class LockService {
    * as its process notices the loss.
    *
    * With a `token`, only the holder with that `lease.token` loses the lock. So another process can safely end that holder's lock, even late
-   * or twice.
+   * or twice. With `sqlLock()`, the release can take 150 ms, and has one rare exception: see `docs/reference/lock-service.md`.
    *
    * @returns whether a call held the lock. With a `token`, whether that holder did.
    * @throws {LockConfigurationError} the strategy doesn't support this, the token is invalid, or there is an unknown option and no token.

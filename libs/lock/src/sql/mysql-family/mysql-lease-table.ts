@@ -58,7 +58,7 @@ export class MysqlLeaseTable extends LeaseTable {
       'expires_at <= VALUES(taken_at) AND (next_until <= VALUES(taken_at) OR next_owner = VALUES(owner))';
     const token = `LAST_INSERT_ID(taken_at * 1000 & ${IS_WRITABLE})`;
     return `INSERT INTO ${this.path} ${this.newRows(takes, 'taken_at', token)} ON DUPLICATE KEY UPDATE
-      token = GREATEST(token, LAST_INSERT_ID(IF(${isOwn}, token, IF(${isFree}, GREATEST(token + 1, VALUES(token)), 0)))),
+      token = GREATEST(token, LAST_INSERT_ID(IF(${isOwn}, token, IF(${isFree}, GREATEST(${this.tokenAfter('token')}, VALUES(token)), 0)))),
       owner = IF(${isFree}, VALUES(owner), owner),
       taken_at = IF(${isOwn}, VALUES(taken_at), taken_at),
       expires_at = IF(${isOwn}, GREATEST(expires_at, VALUES(expires_at)), expires_at),

@@ -43,7 +43,7 @@ END $lease$`;
 
   take(takes: readonly RowTake[]): string {
     return `INSERT INTO ${this.path} AS l ${this.newRows(takes, NOW)} ON CONFLICT (id) DO UPDATE
-      SET token = CASE l.owner WHEN excluded.owner THEN l.token ELSE greatest(l.token + 1, excluded.token) END,
+      SET token = CASE l.owner WHEN excluded.owner THEN l.token ELSE greatest(${this.tokenAfter('l.token')}, excluded.token) END,
         owner = excluded.owner, taken_at = excluded.taken_at, expires_at = greatest(l.expires_at, excluded.expires_at), next_until = 0
       WHERE l.owner = excluded.owner
         OR l.expires_at <= excluded.taken_at AND (l.next_until <= excluded.taken_at OR l.next_owner = excluded.owner)
