@@ -362,7 +362,7 @@ describeOnSql('sqlLock', (scene) => {
       expect(holders.map(({ heldFor = 0 }) => Math.floor(heldFor / 3_600_000))).toEqual([1, 0, 0]);
       expect(holders[0]?.name).toContain(`process ${process.pid} on ${hostname()}`);
       expect(new Set(holders.map(({ name }) => name)).size).toBe(3);
-      expect(holders[2]?.name).toBe(HELD_AT_LEAST);
+      expect(holders[2]?.name).toBe(HELD_AT_LEAST.name);
       await expect(watcher.acquire(lockRequest("job:it's", ONCE))).rejects.toMatchObject({
         holder: holders[1]?.name,
       });
