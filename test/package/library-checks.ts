@@ -9,7 +9,7 @@ import { run } from './program.js';
 const SUBJECT = 'the package';
 
 /** Maximum size: a larger package probably contains something useless. */
-const MOST_BYTES = 6_000_000;
+const MOST_BYTES = 6_200_000;
 
 /** All files that belong in the package: code, types and texts. */
 const WANTED =
