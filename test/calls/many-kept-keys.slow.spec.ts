@@ -69,7 +69,7 @@ describe.each(Object.entries(STORES))('thousands of ended calls with holdAtLeast
 
   it('leave the later keys to Redis, which keeps them closed', async () => {
     const { holders } = await locks.inspect('mail:6499');
-    expect(holders).toMatchObject([{ name: HELD_AT_LEAST }]);
+    expect(holders).toMatchObject([HELD_AT_LEAST]);
     expect(holders[0].remaining).toBeGreaterThan(HOUR * 0.9);
     await eventually('it is busy', () =>
       locks.run('mail:6499', () => false, { waitTime: 0, whenBusy: () => true }),
@@ -87,7 +87,7 @@ describe.each(Object.entries(STORES))('thousands of ended calls with holdAtLeast
     const next = locks.run(key, () => undefined, { waitTime: '2m' });
     await eventually('the list names holdAtLeast', async () => {
       const list = await locks.list({ search: key });
-      return list.locks[0]?.holders[0]?.label === HELD_AT_LEAST;
+      return list.locks[0]?.holders[0]?.label === HELD_AT_LEAST.name;
     });
     await locks.forceRelease(key);
     await next;
