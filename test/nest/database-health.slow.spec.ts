@@ -1,9 +1,9 @@
 import { randomBytes } from 'node:crypto';
-import type { INestApplicationContext } from '@nestjs/common';
+import type { DynamicModule, INestApplicationContext } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { TerminusModule } from '@nestjs/terminus';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { LockModule, LockService } from 'nestjs-distributed-lock';
+import { DistributedLock, LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { LockHealthIndicator, type LockHealthOptions } from 'nestjs-distributed-lock/terminus';
@@ -55,7 +55,7 @@ describeOnSql('LockHealthIndicator', (scene) => {
     for (const step of cleanUps.splice(0).reverse()) await step();
   });
 
-  async function start(options: ModuleOptions): Promise<void> {
+  async function start(options: ModuleOptions, more: DynamicModule[] = []): Promise<void> {
     user = `app_${randomBytes(4).toString('hex')}`;
     const database = new URL(scene.url).pathname.slice(1);
     await query(
@@ -77,6 +77,7 @@ describeOnSql('LockHealthIndicator', (scene) => {
         migrationsRun: true,
       }),
       LockModule.forRoot(options),
+      ...more,
     ];
     const module = { module: class App {}, imports, providers: [LockHealthIndicator] };
     app = await NestFactory.createApplicationContext(module, { abortOnError: false });
@@ -157,6 +158,21 @@ describeOnSql('LockHealthIndicator', (scene) => {
       status: 'down',
       default: expect.stringContaining('distributed_lock') as string,
     });
+  });
+
+  it('is up while a second data source is not open yet', async () => {
+    class Reports {
+      @DistributedLock('report', { transaction: 'reports' })
+      async write(): Promise<void> {}
+    }
+    const reports = TypeOrmModule.forRoot({
+      name: 'reports',
+      type,
+      url: scene.url,
+      manualInitialization: true,
+    });
+    await start(withRedis(), [reports, { module: class ReportsModule {}, providers: [Reports] }]);
+    expect(await check(PATIENT)).toMatchObject({ status: 'up' });
   });
 
   it('leaves out the database of transactions if it is asked for one strategy', async () => {
