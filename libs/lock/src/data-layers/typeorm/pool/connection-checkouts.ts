@@ -225,7 +225,8 @@ export class Checkouts {
       const logins = loginsOfClosingPool(this.record.dataSource);
       if (wasClosing && logins !== undefined) {
         for (const socket of logins) socket?.destroy();
-        for (const connection of this.used.values()) connection?.destroy('its data source was destroyed');
+        for (const connection of this.used.values())
+          connection?.destroy('its data source was destroyed', 'shutdown');
       }
       wasClosing = logins !== undefined;
     }, POOL_WATCH_MS).unref();
