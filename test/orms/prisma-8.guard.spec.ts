@@ -611,11 +611,18 @@ describe.each([true, false])('withTransaction(), with transaction: %s', (transac
   });
 
   it('runs afterCommit() only after its own commit, and releases its lock after a rollback', async () => {
-    const { begin, run, isHeld } = await open();
+    const { db, begin, run, isHeld } = await open();
     const receipts: string[] = [];
     const send = (name: string) => afterCommit(() => receipts.push(name));
     await caught(begin(async () => run(() => 0).then(fails)));
-    await caught(begin(async (on) => sell(on, 1).then(() => (send('undone'), fails()))));
+    const readOnDb = () => db.orm.public.Stock.first({ id: 1 });
+    await caught(
+      begin((on) =>
+        sell(on, 1)
+          .then(readOnDb)
+          .then(() => (send('undone'), fails())),
+      ),
+    );
     expect(isHeld('stock')).toBe(false);
     await begin(async () => {
       await caught(begin(async () => (send('inner'), fails())));

@@ -62,7 +62,7 @@ export class RequestWarning {
     new Logger('DistributedLock').warn(
       `${call.label} sent ${method} to ${printable(host)} while its writes were uncommitted. A fault can undo the writes, but not the ` +
         'request, so a retry sends it again. If the request can wait, send it in afterCommit(). If the writes must be stored first, ' +
-        'as for a payment, make them in a locked call of their own, and send the request after that call: see docs/guides/payments.md. ' +
+        'as for a payment, move the lock to a method that only writes, and send the request after that method has returned: see docs/guides/payments.md. ' +
         `${isAlwaysTransaction ? MOVE_KEY : SET_OPTION} If the request is harmless to repeat, send it in outsideLocks(), or turn this ` +
         'warning off with integrations: { requests: false }.',
     );
