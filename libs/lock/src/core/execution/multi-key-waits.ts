@@ -39,10 +39,12 @@ export class MultiKeyWaits implements LaterKeys {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
     }
-    return later.size === 0 ? undefined : new MultiKeyWaits(keysToTake[at], later, calls, begin);
+    if (later.size === 0) return undefined;
+    return new MultiKeyWaits(strategies[at], keysToTake[at], later, calls, begin);
   }
 
   private constructor(
+    readonly strategy: LockStrategy,
     readonly first: CallKey,
     private readonly later: ReadonlyMap<string, CallKey>,
     private readonly calls: LockTracker,

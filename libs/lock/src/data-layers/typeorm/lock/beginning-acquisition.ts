@@ -1,4 +1,5 @@
 import { errorText } from '../../../sql/database-errors.js';
+import { lockIdentity } from '../../../sql/lock-table.js';
 import type { Statements } from '../../../sql/statement-script.js';
 import { isInEndHook, makeRoomIn } from '../../../transactions/outside-work-tracker.js';
 import { HookFailure } from '../pool/connection-checkouts.js';
@@ -11,6 +12,7 @@ import type { Runner } from '../internals/private-members.js';
 import { DeferredRowLock } from '../rows/deferred-row-lock.js';
 import type { Grant } from '../../../sql/dialect.js';
 import type { HeldRow } from '../rows/held-row.js';
+import { KeyPipeline } from '../session/key-pipeline.js';
 import { LockLink } from '../session/lock-link.js';
 import type { MappedRow } from '../rows/mapped-rows.js';
 import { ResponseTimeout } from '../internals/call-wait-limit.js';
@@ -21,13 +23,16 @@ import { type AcquiredLock, Acquisition, type QueuedKey } from './acquisition.js
 export class BeginningAcquisition extends Acquisition {
   private reconnection: Reconnection | undefined;
   private laterKeyTurns: LaterKeyTurns | undefined;
+  /** The later keys that may be requested together with the BEGIN. Only the first try does so, because a failure refuses them all. */
+  private keysToPipeline: readonly QueuedKey[] | undefined;
 
   /**
    * Takes the lock in a new transaction, after waiting in the queue of this process.
    *
    * @param later - the call's further keys, if it has several. The call waits in their queues too, before it takes a connection.
+   * @param areFinal - whether the call will request exactly those keys, with the options of this one
    */
-  async begin(later?: readonly QueuedKey[]): Promise<AcquiredLock> {
+  async begin(later?: readonly QueuedKey[], areFinal = false): Promise<AcquiredLock> {
     const { database, gate, lock, row } = this.target;
     const position = PoolQueuePosition.last(database.record.dataSource);
     const isFirst = await this.enter(lock.name, position);
@@ -36,6 +41,7 @@ export class BeginningAcquisition extends Acquisition {
     if (!isFirst) await this.afterQueueTimeout(this.ownKey);
     try {
       if (later !== undefined) await this.queueForOtherKeys(later, position);
+      if (areFinal && this.caller === 0) this.keysToPipeline = later;
       this.read = row?.reader.nextQuery();
       return await this.retryUntilAcquired(() => this.tryInNew(position));
     } catch (error) {
@@ -79,22 +85,43 @@ export class BeginningAcquisition extends Acquisition {
     this.laterKeyTurns?.markConnected();
     const isRowLate =
       row !== undefined && hasStartHooks(database.record, connection.runner as unknown as Runner);
+    const pipeline = this.pipelineOn(connection);
     let grant: Grant;
     try {
       if (this.reconnection !== undefined) await this.reconnection.endOrphan(connection);
-      grant = await this.beginOn(connection, isRowLate);
+      grant = await this.beginOn(connection, isRowLate, pipeline);
     } catch (error) {
+      if (pipeline !== undefined) await pipeline.stop();
       this.reconnection ??= new Reconnection(database, this.wait);
       if (await this.reconnection.undo(connection, error)) return this.tryInNew(position);
       throw error;
     }
     const own = new LockLink(database, connection, grant, key, ttl);
     const { session } = own;
+    own.keyPipeline = pipeline;
+    pipeline?.follow(session, this.wait);
     const held = isRowLate ? await this.lockRowAfterHooks(own, row) : this.rowOf(session, grant, 0);
     gate.advance(lock.name, 'holding');
     own.onEnding = () => this.leave();
     own.laterKeyTurns = this.laterKeyTurns;
     return { own, name: lock.name, session, token: grant.token, row: held, unreserve: this.unreserve };
+  }
+
+  private pipelineOn(connection: PooledConnection): KeyPipeline | undefined {
+    const { keysToPipeline: later } = this;
+    const { dialect, record } = this.target.database;
+    this.keysToPipeline = undefined;
+    if (later === undefined || !connection.canPipeline) return undefined;
+    // The hooks may choose a tenant's rows, so no later key is requested before they have run.
+    if (hasStartHooks(record, connection.runner as unknown as Runner)) return undefined;
+    this.isPipelined = true;
+    const params = this.lockParams();
+    const join = ({ name, row }: QueuedKey): Statements =>
+      dialect.join({ ...params, lock: lockIdentity(name), row, read: row?.reader.currentQuery }, false);
+    return new KeyPipeline(
+      connection,
+      later.map((each) => ({ key: each.key, statements: () => join(each) as string })),
+    );
   }
 
   private async lockRowAfterHooks(own: LockLink, row: MappedRow): Promise<HeldRow> {
@@ -168,7 +195,11 @@ export class BeginningAcquisition extends Acquisition {
     }
   }
 
-  private async beginOn(connection: PooledConnection, isRowLate: boolean): Promise<Grant> {
+  private async beginOn(
+    connection: PooledConnection,
+    isRowLate: boolean,
+    pipeline?: KeyPipeline,
+  ): Promise<Grant> {
     const { wait, caller } = this;
     const { dialect } = this.target.database;
     const run = async (statements: Statements, waitTime: number): Promise<Grant> => {
@@ -184,7 +215,8 @@ export class BeginningAcquisition extends Acquisition {
     // moment, until it sees the reservation and gives up. This call must not fail because of that moment, so it may wait longer than its
     // `waitTime`.
     const waitTime = caller === 0 ? params.waitTime : wait.responseTimeout;
-    const grant = await run(dialect.begin({ ...params, waitTime }), waitTime);
+    const begin = dialect.begin({ ...params, waitTime });
+    const grant = await run(pipeline?.begin(begin as string) ?? begin, waitTime);
     this.tokenOf(grant);
     return grant;
   }

@@ -1,14 +1,17 @@
 import type { RunnerLink } from '../runners/runner-link.js';
-import type { Statements } from '../../../sql/statement-script.js';
+import type { StatementResult, Statements } from '../../../sql/statement-script.js';
 import { claim } from '../session/self-deadlock-check.js';
 import { hasQueryHooks } from '../internals/hook-detection.js';
 import { DeferredRowLock } from '../rows/deferred-row-lock.js';
 import { LockSession } from '../session/lock-session.js';
+import type { KeyPipeline } from '../session/key-pipeline.js';
 import { LockLink } from '../session/lock-link.js';
 import { type AcquiredLock, Acquisition } from './acquisition.js';
 
 /** Takes a lock in an open transaction: that of the application, of an outer locked call, or of the same call's first key. */
 export class JoiningAcquisition extends Acquisition {
+  private pipeline: KeyPipeline | undefined;
+
   /**
    * Takes the lock in a transaction that is already open, on that transaction's connection.
    *
@@ -19,6 +22,7 @@ export class JoiningAcquisition extends Acquisition {
     const { gate, lock } = this.target;
     if (!(link instanceof LockLink)) return this.takeIn(link);
     this.isLaterKey = link.laterKeyTurns !== undefined && this.request.isNested !== true;
+    this.pipeline = link.keyPipeline;
     const taking = link.laterKeyTurns?.use(lock.name, () => this.takeIn(link)) ?? this.takeIn(link);
     return this.request.isNested === true ? gate.whileNested(link, taking) : taking;
   }
@@ -51,7 +55,13 @@ export class JoiningAcquisition extends Acquisition {
         const join = database.dialect.join(this.lockParams(isRowLate), isAdopted);
         return late?.lockAfter(join, () => this.lockParams(), this.unreserve) ?? join;
       };
-      const results = await session.exclusively(statements, this.wait, () => this.rowLimit());
+      let results: readonly StatementResult[] | undefined;
+      if (this.isLaterKey && this.pipeline?.has(this.request.key) === true) {
+        this.isPipelined = true;
+        results = await this.pipeline.take(this.request.key, this.wait, this.wait.left + this.overtime);
+        this.isPipelined = false;
+      }
+      results ??= await session.exclusively(statements, this.wait, () => this.rowLimit());
       const grant = database.dialect.grantOf(results, 0);
       const token = this.tokenOf(grant);
       if (late !== undefined && late.held === undefined) throw this.notFound();
