@@ -25,6 +25,8 @@ import {
 /** What a strategy promises in a round. */
 export interface Promises {
   readonly order: 'strict' | 'process' | 'none';
+  /** Whether a cart's later keys may pass calls that wait in its process, as with `typeormLock()`, where they wait only in the database. */
+  readonly cartsOvertake?: boolean;
   readonly fencing: boolean;
   readonly deadHolder: DeadHolder;
   /**
@@ -276,6 +278,7 @@ export function checkOrder({ calls, faults }: History, promises: Promises): Viol
       next += 1;
     }
     waiting = waiting.filter((other) => waitsUntil(other) > at);
+    if (promises.cartsOvertake === true && call.isInCart === true) continue;
     for (const overtaken of waiting) {
       if (overtaken === call || !cameBefore(overtaken, call, order)) continue;
       const { process, invokedAt } = overtaken;

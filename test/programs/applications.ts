@@ -123,6 +123,8 @@ export interface Application {
   readonly setup: Setup;
   readonly module: TestingModule;
   readonly locks: LockService;
+  /** Whether `pg` has the option `pipeline: true`. */
+  readonly isPipelined?: boolean;
   /** Reads the quantity in the table `Stock` and writes one more, with the client's own methods instead of SQL. */
   count(manager?: EntityManager): Promise<unknown>;
   query(sql: string, manager?: EntityManager): Promise<unknown>;
@@ -202,6 +204,7 @@ export async function startApplication(
     return {
       setup,
       module,
+      isPipelined: dataSource.options.extra?.pipeline === true,
       query,
       rows: query,
       count: async (manager = dataSource.manager) => {

@@ -1,8 +1,8 @@
 import * as fc from 'fast-check';
 import { sharedRedis, type SharedServer } from '../support/servers/shared-server';
 import { dealtTo, isShortMatrix } from '../support/servers/twins';
-import { describeOnDatabases } from '../support/typeorm/lock-bench';
-import { CREATE_ENTRIES, allSetupsOn, startApplication } from './applications';
+import { DATABASES, describeOnDatabases } from '../support/typeorm/lock-bench';
+import { CREATE_ENTRIES, allSetupsOn, type Setup, startApplication } from './applications';
 import { programsOf, RARE_DUPLICATE_PROGRAMS, RARE_PROGRAMS, RARE_TYPEORM_PROGRAMS } from './program';
 import { ProgramRun } from './program-run';
 import { createSpellings, SPELLINGS, statementsOf, TAKEN_ENTRY } from './spellings';
@@ -21,15 +21,19 @@ function runsOr(inShortMatrix: number): number {
  *
  * @param isBlind - whether the library's guesses were made useless, so that it may refuse any program
  */
-export function describePrograms(title: string, isBlind: boolean): void {
+export function describePrograms(
+  title: string,
+  isBlind: boolean,
+  { databases = DATABASES, hasSetup = (_setup: Setup): boolean => true } = {},
+): void {
   // Each setup has a seed of its own, so few programs per setup are still many in all.
   const runs = runsOr(4);
   let redis: SharedServer;
   beforeAll(async () => (redis = await sharedRedis()));
   afterAll(() => redis.stop());
 
-  describeOnDatabases(title, (bench, isPostgres, _isMysql, database) => {
-    const setups = allSetupsOn(isPostgres);
+  const tests: Parameters<typeof describeOnDatabases>[1] = (bench, isPostgres, _isMysql, database) => {
+    const setups = allSetupsOn(isPostgres).filter(hasSetup);
 
     beforeAll(async () => {
       for (const sql of [...CREATE_ENTRIES, ...createSpellings(isPostgres)])
@@ -87,5 +91,6 @@ export function describePrograms(title: string, isBlind: boolean): void {
       },
       120_000 + runs * 2_000,
     );
-  });
+  };
+  describeOnDatabases(title, tests, databases);
 }

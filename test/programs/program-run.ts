@@ -398,7 +398,8 @@ export class ProgramRun {
   }
 
   private async countRows(place: Place, table: string, book: string, streams: boolean): Promise<number> {
-    if (!streams)
+    // In pipeline mode, `pg` refuses all streams.
+    if (!streams || place.application.isPipelined === true)
       return (await place.application.rows(`SELECT id FROM ${table} WHERE book = '${book}'`, place.manager))
         .length;
     const query = managerOf(place)

@@ -13,7 +13,12 @@ import {
   redisSubject,
 } from './redis.subject';
 import { sqlMariadbSubject, sqlMysqlSubject, sqlPostgresSubject } from './sql.subject';
-import { typeormMariadbSubject, typeormMysqlSubject, typeormPostgresSubject } from './typeorm.subject';
+import {
+  typeormMariadbSubject,
+  typeormMysqlSubject,
+  typeormPipelineSubject,
+  typeormPostgresSubject,
+} from './typeorm.subject';
 
 /** All strategies that are tested with faults, by their names for `--strategy`. */
 export const FAULT_SUBJECTS: Readonly<Record<string, FaultSubject>> = {
@@ -30,6 +35,7 @@ export const FAULT_SUBJECTS: Readonly<Record<string, FaultSubject>> = {
   quorum: quorumSubject,
   quorum5: quorumOfFiveSubject,
   postgres: typeormPostgresSubject,
+  'postgres-pipeline': typeormPipelineSubject,
   mariadb: typeormMariadbSubject,
   mysql: typeormMysqlSubject,
   'sql-postgres': sqlPostgresSubject,

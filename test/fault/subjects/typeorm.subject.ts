@@ -1,4 +1,5 @@
 import { openDataSource, prepareDatabase } from '../../support/typeorm/lock-data-source';
+import { withPipeline } from '../../support/typeorm/pipeline-mode';
 import type { Call } from '../history';
 import type { FaultSubject } from './fault-subject';
 import { CREATE_LEDGER, damageOf } from './ledger';
@@ -7,6 +8,14 @@ import { type Dialect, MARIADB, MYSQL, OpenDatabase, POSTGRES } from './open-dat
 export const typeormPostgresSubject = subjectOn(POSTGRES);
 export const typeormMariadbSubject = subjectOn(MARIADB);
 export const typeormMysqlSubject = subjectOn(MYSQL);
+
+/** PostgreSQL with `pg`'s option `pipeline: true`, and with carts, whose keys then leave together. */
+export const typeormPipelineSubject: FaultSubject = {
+  ...subjectOn({ ...POSTGRES, start: withPipeline(POSTGRES.start) }),
+  name: "typeormLock with carts in pg's pipeline mode",
+  hasCarts: true,
+  promises: { ...typeormPostgresSubject.promises, cartsOvertake: true },
+};
 
 /**
  * The lock is a transaction. When a connection breaks, the database ends it at once, and the holder notices later. Until

@@ -21,6 +21,8 @@ export async function openDataSource(url: string, options: LockDataSourceOptions
     entities: [Stock, Order],
     migrations: [InstallDistributedLock1798156800000, SpeedUpDistributedLockRows1798329600000],
     poolSize: options.poolSize,
+    // See `withPipeline` in `pipeline-mode.ts`.
+    ...(url.includes('pipeline=true') && { extra: { pipeline: true } }),
     ...options.more,
   });
   return dataSource.initialize();

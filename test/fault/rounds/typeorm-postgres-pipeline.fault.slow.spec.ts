@@ -1,0 +1,4 @@
+import { describeFaults } from '../describe-faults';
+import { typeormPipelineSubject } from '../subjects/typeorm.subject';
+
+describeFaults(typeormPipelineSubject);
