@@ -204,7 +204,7 @@ export async function startApplication(
     return {
       setup,
       module,
-      isPipelined: dataSource.options.extra?.pipeline === true,
+      isPipelined: servers.database.includes('pipeline=true'),
       query,
       rows: query,
       count: async (manager = dataSource.manager) => {

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { TestingModule } from '@nestjs/testing';
 import { type LockOptions, LockService } from 'nestjs-distributed-lock';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
-import type { Client, Pool } from 'pg';
+import type { Pool } from 'pg';
 import type { DataSource } from 'typeorm';
 import { eventually } from '../support/eventually';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
@@ -19,7 +19,7 @@ const idsOf = (count: number): number[] => Array.from({ length: count }, (_, ind
 const CART = idsOf(5);
 
 const bench = new LockBench();
-const cleanUps: (() => Promise<unknown>)[] = [];
+const cleanUps: (() => unknown)[] = [];
 
 beforeAll(() => bench.open(withPipeline(anyPostgres)));
 beforeEach(() =>
@@ -43,7 +43,11 @@ async function openShop(more: Record<string, unknown> = {}) {
   });
   const locks = (await module.init()).get(LockService);
   cleanUps.push(() => module.close().then(() => db.destroy()));
-  const locked = <T>(ids: number[], work: Parameters<typeof locks.run<T>>[1], options?: Options) =>
+  const locked = <T>(
+    ids: number[],
+    work: (lease: { readonly remaining: number }) => T | Promise<T>,
+    options?: Options,
+  ): Promise<T> =>
     locks.run(
       ids.map((id) => `stock:${id}`),
       work,
@@ -54,14 +58,8 @@ async function openShop(more: Record<string, unknown> = {}) {
   await locked([199], () => undefined);
   const serverErrors: string[] = [];
   const pool = Reflect.get(db.driver, 'master') as Pool;
-  const listening = new Set<Client>();
-  pool.on('acquire', (client) => {
-    if (listening.has(client as unknown as Client)) return;
-    listening.add(client as unknown as Client);
-    (client as unknown as Client).connection.on('errorMessage', ({ message }: Error) =>
-      serverErrors.push(message),
-    );
-  });
+  const note = ({ message }: Error): void => void serverErrors.push(message);
+  pool.on('acquire', ({ connection }) => connection.off('errorMessage', note).on('errorMessage', note));
   return { db, locked, add, serverErrors };
 }
 
@@ -84,6 +82,7 @@ async function idsWhere(condition: string): Promise<number[]> {
 }
 const lockedIds = () => idsWhere('id NOT IN (SELECT id FROM stock FOR UPDATE SKIP LOCKED)');
 const soldIds = () => idsWhere('quantity > 0');
+const wrap = (wrapper: Parameters<typeof wrapQueries>[0]): void => void cleanUps.push(wrapQueries(wrapper));
 const nothing = (): void => undefined;
 
 describe('a cart in pipeline mode', () => {
@@ -158,7 +157,7 @@ describe('a cart in pipeline mode', () => {
     const service = locks.get(LockService);
     await service.run(name, nothing, { holdAtLeast: HOUR });
     const errors: string[] = [];
-    using _ = wrapQueries((_text, send) =>
+    wrap((_text, send) =>
       (send() as Promise<unknown>).catch(
         (error: Error) => (errors.push(error.message), Promise.reject(error)),
       ),
@@ -180,7 +179,7 @@ describe('a cart in pipeline mode', () => {
   it.each([/BEGIN/, /'102'/])('has all rows when a wrapper delays the query with %s', async (delayed) => {
     const { locked } = await openShop();
     const order: string[] = [];
-    using _ = wrapQueries((text, send) => {
+    wrap((text, send) => {
       const sendNow = () => (order.push(...(/= '(10\d)'/.exec(text)?.slice(1) ?? [])), send());
       return delayed.test(text) ? sleep(20).then(sendNow) : sendNow();
     });
@@ -193,7 +192,7 @@ describe('a cart in pipeline mode', () => {
     async (delay) => {
       const { locked } = await openShop();
       let answeredAt = 0;
-      using _ = wrapQueries(async (text, send) => {
+      wrap(async (text, send) => {
         const response = await send();
         answeredAt = performance.now();
         if (text.includes('distributed_lock_wait')) await sleep(delay);
@@ -245,7 +244,7 @@ describe('a nested call in pipeline mode', () => {
   it('awaits its RELEASE while the "ready" message after a failed query is still on its way', async () => {
     const { db, locked, add } = await openShop();
     // Hands over the server's error at once, and the six bytes of its "ready" message later.
-    using _ = wrapQueries((text, send, socket) => {
+    wrap((text, send, socket) => {
       if (text !== 'SELECT 1/0') return send();
       const [parse] = socket.listeners('data') as ((chunk: Buffer) => void)[];
       const chunks: Buffer[] = [];
@@ -268,9 +267,7 @@ describe('a nested call in pipeline mode', () => {
 
   it("doesn't let its write overtake a SAVEPOINT that a wrapper delays", async () => {
     const { locked, add } = await openShop();
-    using _ = wrapQueries((text, send) =>
-      text.startsWith('SAVEPOINT') ? sleep(20).then(() => send()) : send(),
-    );
+    wrap((text, send) => (text.startsWith('SAVEPOINT') ? sleep(20).then(() => send()) : send()));
     await locked(CART, async () => {
       await outcome(locked([100], () => add(100).then(() => Promise.reject(new Error('no')))));
       await add(101);
@@ -285,7 +282,7 @@ describe('a nested call in pipeline mode', () => {
     ['RELEASE', false],
   ])('fails the whole call if the server refuses its %s (more work follows: %s)', async (word, hasMore) => {
     const { locked, add } = await openShop();
-    using _ = wrapQueries((text, send) => send(text.startsWith(word) ? `${text} spoilt` : undefined));
+    wrap((text, send) => send(text.startsWith(word) ? `${text} spoilt` : undefined));
     const call = locked(CART, async () => {
       await add(100);
       await outcome(locked([101], () => add(101)));
@@ -310,7 +307,7 @@ describe('a nested call in pipeline mode', () => {
 
   it("doesn't claim a rollback if the connection breaks behind its RELEASE and the COMMIT", async () => {
     const { locked, add } = await openShop();
-    using _ = wrapQueries((text, send, socket) => {
+    wrap((text, send, socket) => {
       if (text.startsWith('RELEASE')) socket.pause();
       if (text.endsWith('COMMIT'))
         void eventually('it is stored', async () => (await soldIds()).length > 0).then(() =>
@@ -336,7 +333,7 @@ describe('a nested call in pipeline mode', () => {
   it('sends the same savepoint statements on each connection, so that pg_stat_statements stays small', async () => {
     const { locked } = await openShop();
     const sent: string[] = [];
-    using _ = wrapQueries((text, send) => (sent.push(text), send()));
+    wrap((text, send) => (sent.push(text), send()));
     await locked([100], () => locked([100], nothing));
     expect(sent.slice(1, 3)).toEqual(['SAVEPOINT lock_level_1', 'RELEASE SAVEPOINT lock_level_1']);
   });

@@ -17,17 +17,17 @@ export function withPipeline<Server extends { readonly url: string }>(
 
 type Query = (text: unknown, ...more: unknown[]) => unknown;
 
-/** Lets `wrapper` see each query of all `pg` clients, as a tracer does, until the result is disposed. */
+/** Lets `wrapper` see each query of all `pg` clients, as a tracer does, until the returned function is called. */
 export function wrapQueries(
   wrapper: (text: string, send: (text?: string) => unknown, socket: Socket) => unknown,
-): Disposable {
+): () => void {
   const query = Reflect.get(Client.prototype, 'query') as Query;
   Reflect.set(Client.prototype, 'query', function (this: Client, config: unknown, ...more: unknown[]) {
     const text = typeof config === 'string' ? config : (config as { readonly text: string }).text;
     const send = (other?: string): unknown => query.call(this, other ?? config, ...more);
     return wrapper(text, send, this.connection.stream as Socket);
   });
-  return { [Symbol.dispose]: () => Reflect.set(Client.prototype, 'query', query) };
+  return () => void Reflect.set(Client.prototype, 'query', query);
 }
 
 /**
@@ -43,11 +43,11 @@ export async function countRoundTrips(work: () => Promise<unknown>): Promise<num
     trips += 1;
     for (const socket of paused) socket.resume();
   };
-  using _ = wrapQueries((_text, send, socket) => {
+  const restore = wrapQueries((_text, send, socket) => {
     paused.add(socket.pause());
     void resumeIfQuiet((queries += 1));
     return send();
   });
-  await work();
+  await work().finally(restore);
   return trips;
 }
