@@ -3,7 +3,15 @@
  * process's clocks. Timers and the database's clock keep running.
  */
 import timers from 'node:timers/promises';
-import type { LockRequest, LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
+import {
+  afterCommit,
+  createLocks,
+  type LockRequest,
+  type LockStrategy,
+  type StrategyLease,
+} from 'nestjs-distributed-lock';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
+import { LeaseTable } from '../../../libs/lock/src/sql/lease-table';
 import { beforeTimer } from '../../support/before-timer';
 import { eventually } from '../../support/eventually';
 import { closedLocksIn, describeOnSql, query } from '../../support/sql-locks';
@@ -36,6 +44,13 @@ function inForcedWaits(...steps: (() => Promise<unknown>)[]): number[] {
     });
   }
   return waits;
+}
+
+/** Resolves at one of the moments 0 to 7 of a pass, which takes some microtasks, and then a turn of the event loop. */
+async function reach(moment: number): Promise<void> {
+  for (let tick = 0; tick < moment; tick += 1) await Promise.resolve();
+  if (moment >= 6) await timers.setImmediate();
+  if (moment === 7) await timers.setImmediate();
 }
 
 function acquire(lock: LockStrategy, request: Partial<LockRequest> = {}): Promise<StrategyLease> {
@@ -98,6 +113,43 @@ describeOnSql('sqlLock', (scene) => {
       expect((await other.inspect('job')).held).toBe(false);
     });
 
+    it('is passed only after the previous caller has continued, and its afterCommit() callback has begun', async () => {
+      const proxy = await scene.openProxy();
+      const locks = await createLocks({ strategy: sqlLock({ url: proxy.url }) });
+      const steps: string[] = [];
+      const call = async (): Promise<void> => {
+        await locks.run('job', () => {
+          steps.push('method');
+          afterCommit(() => void steps.push('afterwards'));
+        });
+        steps.push('afterwards');
+      };
+      await Promise.all([call(), call()]).finally(() => locks.close());
+      expect(steps).toEqual(['method', 'afterwards', 'afterwards', 'method', 'afterwards', 'afterwards']);
+      expect(proxy.sent.filter((sent) => TAKE.test(sent) && sent.includes("'job'"))).toHaveLength(1);
+    });
+
+    it('is taken anew if it has become too old while it was passed', async () => {
+      const { lock, count } = await watched();
+      const first = await acquire(lock);
+      const second = acquire(lock);
+      await first.release();
+      expect(count(RELEASE)).toBe(0);
+      advance(50);
+      await second;
+      expect([count(RELEASE), count(TAKE)]).toEqual([1, 2]);
+    });
+
+    it('is not passed by a holder that has lost it', async () => {
+      const { lock, count } = await watched();
+      const first = await acquire(lock);
+      await makeOld();
+      await lock.forceRelease('job');
+      const takes = count(TAKE);
+      const second = await handOver(lock, first);
+      expect([count(TAKE), second.signal.aborted]).toEqual([takes + 1, false]);
+    });
+
     it('is taken anew if the lease of the holder is not what the waiter needs', async () => {
       const { lock, count } = await watched();
       const cases: [holder: Partial<LockRequest>, waiter: Partial<LockRequest>, extension?: number][] = [
@@ -139,11 +191,11 @@ describeOnSql('sqlLock', (scene) => {
 
     it('is released if its waiter is aborted at any moment of the pass', async () => {
       const lock = await open();
-      for (let ticks = 0; ticks < 8; ticks += 1) {
+      for (let moment = 0; moment < 8; moment += 1) {
         const [first, abort] = [await acquire(lock), new AbortController()];
         const second = acquire(lock, { signal: abort.signal }).then((lease) => lease.release());
         const released = first.release();
-        for (let tick = 0; tick < ticks; tick += 1) await Promise.resolve();
+        await reach(moment);
         abort.abort();
         await Promise.all([released, outcome(second)]);
         await eventually('the row is free', async () => (await closedLocksIn(scene.url)).length === 0);
@@ -151,27 +203,27 @@ describeOnSql('sqlLock', (scene) => {
     });
 
     it('is released if its process shuts down at any moment of the pass', async () => {
-      for (let ticks = 0; ticks < 8; ticks += 1) {
+      for (let moment = 0; moment < 8; moment += 1) {
         const lock = await open();
         const second = outcome(handOver(lock, await acquire(lock)));
-        for (let tick = 0; tick < ticks; tick += 1) await Promise.resolve();
+        await reach(moment);
         await Promise.all([lock.close(), second]);
-        expect([ticks, await closedLocksIn(scene.url)]).toEqual([ticks, []]);
+        expect([moment, await closedLocksIn(scene.url)]).toEqual([moment, []]);
       }
     });
 
     it('never looks fresh after the process was blocked for its ttl, at any moment of the pass', async () => {
       const { lock, count } = await watched();
       let expired = 0;
-      for (let ticks = 0; ticks < 8; ticks += 1) {
+      for (let moment = 0; moment < 8; moment += 1) {
         const first = await acquire(lock);
         const releases = count(RELEASE);
         const second = handOver(lock, first);
-        for (let tick = 0; tick < ticks; tick += 1) await Promise.resolve();
+        await reach(moment);
         advance(TTL);
         const lease = await second;
         const wasPassed = count(RELEASE) === releases;
-        expect([ticks, lease.signal.aborted]).toEqual([ticks, wasPassed]);
+        expect([moment, lease.signal.aborted]).toEqual([moment, wasPassed]);
         expired += Number(wasPassed);
         await lease.release();
       }
@@ -219,6 +271,22 @@ describeOnSql('sqlLock', (scene) => {
       jest.restoreAllMocks();
       await proxy.close();
       await extended;
+    });
+
+    it('records its own token beside those of other keys, and never lowers the token of its row', async () => {
+      const lock = await open();
+      const keys = ['a', 'b', 'c', 'd'];
+      const firsts = [];
+      for (const key of keys) {
+        firsts.push(await acquire(lock, { key }));
+        await timers.setTimeout(2);
+      }
+      await query(scene.url, `UPDATE ${TABLE} SET token = token + 5 WHERE name = 'd'`);
+      const seconds = await Promise.all(firsts.map((first, at) => handOver(lock, first, { key: keys[at] })));
+      await Promise.all(seconds.map((second) => second.extend(DAY)));
+      const rows = await query(scene.url, `SELECT token FROM ${TABLE} WHERE length(name) = 1 ORDER BY name`);
+      const rises = firsts.map(({ token }, at) => Number(rows[at]?.['token']) - Number(token));
+      expect(rises).toEqual([1, 1, 1, 5]);
     });
 
     it('tries again to record its token after a tenth of its ttl', async () => {
@@ -298,6 +366,53 @@ describeOnSql('sqlLock', (scene) => {
       expect([await operator.forceRelease('job'), waits]).toEqual([true, [75, 76]]);
       await eventually('the call that was passed the lock knows', () => holder.signal.aborted);
       expect(holder.signal.reason).toMatchObject(FORCED);
+    });
+
+    it('does not open a key that another forced release keeps closed', async () => {
+      const [lock, operator] = [await open(), await open()];
+      await acquire(lock);
+      await keepYoung();
+      await query(scene.url, `UPDATE ${TABLE} SET owner = ''`);
+      const waits = inForcedWaits(async () => {
+        expect(await outcome(acquire(operator, { waitTime: 0 }))).toBe('LOCK_BUSY');
+        await makeOld();
+      });
+      expect([await operator.forceRelease('job'), waits]).toEqual([true, [75]]);
+    });
+
+    it('without a token frees a lock whose next token is recorded at the last moment', async () => {
+      const [lock, operator] = [await open(), await open()];
+      await acquire(lock);
+      await makeOld();
+      // The marker is the statement between the last read and the release.
+      jest.spyOn(LeaseTable.prototype, 'markForced').mockReturnValue(`UPDATE ${TABLE} SET token = token + 1`);
+      expect([await operator.forceRelease('job'), await closedLocksIn(scene.url)]).toEqual([true, []]);
+    });
+
+    it("does not tell a holder of its own process that another's lock was released", async () => {
+      const [lock, other] = [await open(), await open()];
+      const stale = await acquire(lock);
+      await query(scene.url, `UPDATE ${TABLE} SET expires_at = 0`);
+      await acquire(other);
+      expect([await lock.forceRelease('job'), stale.signal.aborted]).toEqual([true, false]);
+    });
+
+    it('is finished by a process that shuts down during the wait', async () => {
+      const [lock, operator] = [await open(), await open()];
+      const { token } = await acquire(lock);
+      await keepYoung();
+      let closed: Promise<void> | undefined;
+      const setTimer = globalThis.setTimeout;
+      inForcedWaits(async () => {
+        // However slow the test is, the shutdown's time does not run out.
+        jest.spyOn(globalThis, 'setTimeout').mockImplementation((run) => setTimer(run, TTL).unref());
+        closed = operator.close();
+        jest.mocked(globalThis.setTimeout).mockRestore();
+        await makeOld();
+      });
+      expect(await operator.forceRelease('job', token)).toBe(true);
+      await closed;
+      expect(await closedLocksIn(scene.url)).toEqual([]);
     });
 
     it('does not wait for an old lock, a free one, or an earlier token', async () => {

@@ -1,7 +1,7 @@
 /**
- * **Passing** a lock: a holder that ends while another call of its process waits doesn't release the lock in the store. The waiter starts at
- * once, with the same owner and the next fencing token. That saves a release and a take, and doubles the rate of a hot key. Only
- * `sqlLock()` does this.
+ * **Passing** a lock: a holder that ends while another call of its process waits doesn't release the lock in the store. The waiter starts in
+ * the next turn of the event loop, with the same owner and the next fencing token. That saves a release and a take, and doubles the rate of
+ * a hot key. Only `sqlLock()` does this.
  *
  *     take ──► call 1 ──pass──► call 2 ──pass──► call 3 ──► release
  *     │                         └ renewal        └ renewal

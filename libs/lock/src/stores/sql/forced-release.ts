@@ -61,7 +61,7 @@ function isHeld(row: LeaseRow | undefined): row is LeaseRow {
   return row !== undefined && row.remaining > 0;
 }
 
-/** Milliseconds until a lock has this age. It is 0 if only a finished call's `holdAtLeast` keeps the lock, because nobody passes that. */
-function timeUntilAge({ owner, heldFor }: LeaseRow, age: number): number {
-  return owner === '' ? 0 : Math.max(0, age - heldFor);
+/** Milliseconds until a lock has this age. That matters even for a row without an owner, which another forced release may keep closed. */
+function timeUntilAge({ heldFor }: LeaseRow, age: number): number {
+  return Math.max(0, age - heldFor);
 }
