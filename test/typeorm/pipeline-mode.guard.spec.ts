@@ -5,6 +5,7 @@ import { type LockOptions, LockService } from 'nestjs-distributed-lock';
 import { lockedRow, typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Pool } from 'pg';
 import type { DataSource } from 'typeorm';
+import { beforeTimer } from '../support/before-timer';
 import { eventually } from '../support/eventually';
 import { startPgbouncer } from '../support/servers/pgbouncer-server';
 import { compileWithDataSource } from '../support/typeorm/application';
@@ -114,6 +115,25 @@ describe('a cart in pipeline mode', () => {
     expect(await cart).toBe(1);
   });
 
+  it("has the server count a later key's waitTime from the BEGIN", async () => {
+    const { locked } = await openShop();
+    const sent: string[] = [];
+    wrap((text, send) => (sent.push(text), send()));
+    await locked(CART, nothing);
+    expect(sent.find((text) => text.includes("'103'"))).toContain('clock_timestamp() - now()');
+  });
+
+  it("locks the rows of the schema that the application's start hook chooses", async () => {
+    const { db, locked } = await openShop();
+    await bench.dataSource.query('CREATE SCHEMA tenant; CREATE TABLE tenant.stock AS TABLE stock');
+    cleanUps.push(() => bench.dataSource.query('DROP SCHEMA tenant CASCADE'));
+    db.subscribers.push({
+      afterTransactionStart: ({ queryRunner }) => queryRunner.query('SET LOCAL search_path = tenant, public'),
+    });
+    const lockedOfTenant = () => idsWhere('id NOT IN (SELECT id FROM tenant.stock FOR UPDATE SKIP LOCKED)');
+    expect(await locked(CART, lockedOfTenant)).toEqual(CART);
+  });
+
   it.each([100, 102, 140])('names the busy key %i, and has at most 32 requests refused', async (busy) => {
     const { locked, serverErrors } = await openShop();
     await holdRow(busy);
@@ -135,7 +155,8 @@ describe('a cart in pipeline mode', () => {
     const { locked } = await openShop();
     await bench.dataSource.manager.delete(Stock, id);
     await holdRow(104);
-    expect(await outcome(locked(CART, nothing))).toBe('LOCK_TARGET_NOT_FOUND');
+    // A ROLLBACK behind the busy row would wait for five seconds.
+    expect(await beforeTimer(4_000, outcome(locked(CART, nothing)))).toBe('LOCK_TARGET_NOT_FOUND');
     await eventually('only the busy row is locked', async () => (await lockedIds()).length === 1);
   });
 
@@ -290,6 +311,28 @@ describe('a nested call in pipeline mode', () => {
     });
     expect(await outcome(call)).not.toBe('fine');
     expect(await soldIds()).toEqual([]);
+  });
+
+  it('fails the whole call if the server refuses the RELEASE of a call two levels down', async () => {
+    const { locked, add } = await openShop();
+    wrap((text, send) => send(text === 'RELEASE SAVEPOINT lock_level_2' ? `${text} spoilt` : undefined));
+    const call = locked([100], async () => {
+      await add(101);
+      await outcome(locked([100], () => locked([100], () => add(100))));
+      await outcome(add(102));
+    });
+    expect(await outcome(call)).not.toBe('fine');
+    expect(await soldIds()).toEqual([]);
+  });
+
+  it("shows its savepoint to the application's query hook", async () => {
+    const { db, locked } = await openShop();
+    const seen: string[] = [];
+    db.subscribers.push({ beforeQuery: ({ query }) => void seen.push(query) });
+    await locked([100], () => locked([100], nothing));
+    expect(seen).toEqual(
+      expect.arrayContaining(['SAVEPOINT lock_level_1', 'RELEASE SAVEPOINT lock_level_1']),
+    );
   });
 
   it("awaits its RELEASE after the application's own savepoint statements, which may have removed its savepoint", async () => {

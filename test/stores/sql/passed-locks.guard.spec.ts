@@ -143,11 +143,11 @@ describeOnSql('sqlLock', (scene) => {
     it('is not passed by a holder that has lost it', async () => {
       const { lock, count } = await watched();
       const first = await acquire(lock);
+      const second = acquire(lock);
       await makeOld();
       await lock.forceRelease('job');
-      const takes = count(TAKE);
-      const second = await handOver(lock, first);
-      expect([count(TAKE), second.signal.aborted]).toEqual([takes + 1, false]);
+      await first.release();
+      expect([await outcome((await second).extend(DAY)), count(RECORD)]).toEqual(['fine', 0]);
     });
 
     it('is taken anew if the lease of the holder is not what the waiter needs', async () => {
