@@ -1,4 +1,4 @@
-// With `pg`'s option `pipeline: true`, a cart's keys leave together, and nobody waits for a nested call's SAVEPOINT and RELEASE.
+// With `pg`'s option `pipeline: true`, the library sends a cart's keys together, and doesn't await a nested call's SAVEPOINT and RELEASE.
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { TestingModule } from '@nestjs/testing';
 import { type LockOptions, LockService } from 'nestjs-distributed-lock';

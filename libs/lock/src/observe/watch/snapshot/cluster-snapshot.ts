@@ -1,6 +1,6 @@
 /**
  * Collects what all processes and the store know about the locks of one strategy. The dashboard, the CLI and `LockService.list()` are all
- * built on such a cluster snapshot. A snapshot also says what it may have missed, so that nobody reports "Nothing is stuck" by mistake.
+ * built on such a cluster snapshot. A snapshot also says what it may have missed, so that they don't wrongly say "Nothing is stuck".
  *
  * A snapshot is taken in three steps:
  *
