@@ -289,7 +289,10 @@ export function missingRunnerMembers({ driver }: Source): readonly string[] {
   return missingMembers(driver.createQueryRunner('master'), ['transactionDepth', 'broadcaster.broadcast']);
 }
 
-/** The members of TypeORM's query runner that the library overrides, in the runners that share the connection of a lock's transaction. */
+/**
+ * The members of TypeORM's query runner that the library overrides in its joined runners, which share the
+ * connection of a lock's transaction.
+ */
 export interface RunnerMethods<Isolation> {
   isReleased: boolean;
   connect(): Promise<unknown>;
@@ -305,11 +308,11 @@ export interface RunnerMethods<Isolation> {
 type RunnerClass<Isolation> = new (driver: object, mode: 'master') => RunnerMethods<Isolation>;
 
 /**
- * Returns a subclass of TypeORM's query runner for this database. The library extends it for the runners that share the connection of a
- * lock's transaction.
+ * Returns a subclass of TypeORM's query runner for this database. The library extends it for the joined
+ * runners.
  *
- * Those runners compute their own nesting depth. So this class makes TypeORM's `transactionDepth` return their `depth`, and ignores
- * TypeORM's assignments to it.
+ * Those runners compute their own nesting depth. So this class makes TypeORM's `transactionDepth` return
+ * their `depth`, and ignores TypeORM's assignments to it.
  */
 export function runnerClassOf<Isolation>({ driver }: Source): RunnerClass<Isolation> {
   const Runners = driver.createQueryRunner('master').constructor as RunnerClass<Isolation>;

@@ -35,10 +35,10 @@ export class JoiningAcquisition extends Acquisition {
     // fetch the entity's row in advance for `lockedRow()`. The copy could be outdated, because the application may use any isolation level,
     // and may change the row without the library noticing.
     const isAdopted = transaction.link.begunBy === 'application';
-    // This turns off a pre-check of the row if the application has begun the transaction (`isAdopted`).
-    // With `by: ['tenantId', 'id']`, a plain SELECT normally checks the `tenantId` first (`hasFilter`), so that the call doesn't wait for
-    // another tenant's row. But the application may use REPEATABLE READ. There, that SELECT would miss new rows, and would take the
-    // snapshot before the lock is acquired.
+    // In an adopted transaction, this turns off a pre-check of the row. With `by: ['tenantId', 'id']`, a
+    // plain SELECT normally checks the `tenantId` first (`hasFilter`), so that the call doesn't wait for
+    // another tenant's row. But the application may use REPEATABLE READ. There, that SELECT would miss new
+    // rows, and would take the snapshot before the lock is acquired.
     if (isAdopted && this.target.row?.hasFilter === true)
       this.target = { ...this.target, row: { ...this.target.row, hasFilter: false } };
     const { database, lock, row } = this.target;

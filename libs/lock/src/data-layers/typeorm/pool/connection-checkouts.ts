@@ -58,7 +58,6 @@ export interface Admission {
   readonly permit: Permit;
 }
 
-/** Takes connections from the pool of one data source, and releases them. */
 export class Checkouts {
   /** The runners that the library is using, each with its connection. The connection is undefined while the runner waits for the pool. */
   private readonly used = new Map<Runner, PooledConnection | undefined>();
@@ -235,15 +234,12 @@ export class Checkouts {
 
 const POOL_WATCH_MS = 200;
 
-/**
- * The longest delay for a locked call that would take the pool's last connection, as a share of the call's maximum time with the lock (the
- * option `holdAtMost`). The library delays such calls to keep one connection free for other work.
- */
+/** The share of a call's `holdAtMost` that `maxReserveWait` allows as a delay. */
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**
- * The number of locked calls that use or await a connection, above which none of them may jump ahead in the pool's queue. A call normally
- * jumps ahead to make up for its wait for the lock. But each jump rebuilds the queue, so many jumps would take quadratic time.
+ * The number of locked calls that use or await a connection, above which none of them may jump ahead in the
+ * pool's queue (`mayOvertake`). Each jump rebuilds the queue, so many jumps would take quadratic time.
  */
 const MAX_OVERTAKING_CALLS = 500;
 

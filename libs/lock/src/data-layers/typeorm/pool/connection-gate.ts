@@ -53,10 +53,9 @@ export class ConnectionGate {
   private readonly nesting = new Map<object, number>();
 
   /**
-   * Creates the empty queues in which locked calls wait before they take a connection.
-   *
    * @param limit - returns how many connections all locks may use together: the option `maxConnections`
-   * @param connectionWaitTime - how many milliseconds a call with `waitTime: 0` waits while other locks use all those connections
+   * @param connectionWaitTime - how many milliseconds a call with `waitTime: 0` waits while other locks use
+   *   all those connections
    */
   constructor(
     private readonly limit: () => number,
@@ -89,7 +88,6 @@ export class ConnectionGate {
     return this.queues.get(name)?.stage === 'asking';
   }
 
-  /** Whether the first call in this lock's queue locks several keys, and is still waiting in the queue of one of its other keys. */
   isQueued(name: string): boolean {
     return this.queues.get(name)?.stage === 'queued';
   }
@@ -128,8 +126,8 @@ export class ConnectionGate {
   }
 
   /**
-   * Records how far the first call in a lock's queue has come, for example from `connecting` to `holding`. Wakes the calls behind it that
-   * wait for such a change in {@link waitUntilFirstConnects}.
+   * Records the {@link Stage} of the first call in a lock's queue. Wakes the calls behind it that wait for
+   * such a change in {@link waitUntilFirstConnects}.
    */
   advance(name: string, stage: Stage): void {
     const queue = this.queues.get(name);
@@ -202,10 +200,11 @@ export class ConnectionGate {
   }
 
   /**
-   * Waits until the call may use one of the `maxConnections`. With the returned permit, it may request a connection from the pool.
+   * Waits until the call gets a {@link Permit}.
    *
-   * @param isOfEndHook - whether a hook such as `afterTransactionCommit` has made the call. Such a call gets a permit at once, because the
-   *   calls before it may be waiting for the connection that the hook still has.
+   * @param isOfEndHook - whether a hook such as `afterTransactionCommit` has made the call. Such a call gets
+   *   a permit at once, because the calls before it may be waiting for the connection that the hook still
+   *   has.
    * @param arrivedAt - when the call began to wait for its lock
    * @throws {ResponseTimeout} no permit came in time.
    */

@@ -49,6 +49,11 @@ export class LockDatabase {
   readonly record: DataSourceRecord;
   readonly createJoinedRunner: JoinedRunnerFactory;
   readonly checkouts: Checkouts;
+  /**
+   * A connection outside the pool, which the library opens when the pool is full. It fails if the server
+   * allows no further connection. {@link runOnSpareIfFull} and {@link runOnPoolOrSpare} then wait for the
+   * pool after all.
+   */
   readonly spare: SpareConnection;
   /**
    * A connection outside the pool that only {@link cancelAbandoned} uses. The general-purpose {@link spare} can't do that job, because it
@@ -59,10 +64,7 @@ export class LockDatabase {
   private hasCheckedMembers = false;
   /** What Nest provides: {@link dataSource}, or a proxy of it. */
   private readonly provided: DataSource;
-  /**
-   * A second `LockDatabase`, only for multi-tenant applications whose `DataSource` is a proxy that leads to a different database per
-   * request. {@link current} returns it for requests whose database is not that of {@link dataSource}.
-   */
+  /** The second `LockDatabase` that {@link current} returns in a multi-tenant application. */
   private tenantDatabase: LockDatabase | undefined;
   private lastPing: { readonly at: number; readonly response: Promise<unknown> } | undefined;
 
@@ -198,18 +200,17 @@ export class LockDatabase {
   }
 
   /**
-   * Like {@link run}, but opens a spare connection outside the pool if the pool is full. This is for queries about a lock, because the
-   * calls that wait for that lock may be the ones that fill the pool.
+   * Like {@link run}, but uses the {@link spare} connection if the pool is full. This is for queries about a
+   * lock, because the calls that wait for that lock may be the ones that fill the pool.
    */
   runOnSpareIfFull(statements: Statements, key?: string): Promise<readonly StatementResult[]> {
     if (!this.isPoolFull) return this.run(statements, key);
-    // A connection outside the pool fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare.run(statements, SPARE_LIMIT_MS).catch(() => this.run(statements, key));
   }
 
   /**
-   * Runs statements about another session, such as a cancellation. This waits briefly for the pool, and then opens a spare connection
-   * outside the pool.
+   * Runs statements about another session, such as a cancellation. This waits briefly for the pool, and then
+   * uses the {@link spare} connection.
    *
    * @param limit - milliseconds to reach the database
    * @param poolLimit - how many of those milliseconds to wait for the pool
@@ -224,7 +225,6 @@ export class LockDatabase {
       .forLibraryStatements(new WaitLimit(0, poolLimit))
       .catch(() => undefined);
     if (pooled !== undefined) return this.runOn(pooled, statements, undefined, wait);
-    // A connection outside the pool fails if the server allows no further connection. The statements then wait for the pool after all.
     return this.spare
       .run(statements, wait.leftToReachDatabase)
       .catch(() => this.run(statements, undefined, wait));
@@ -402,14 +402,14 @@ export class LockDatabase {
 const CLOSE_LIMIT_MS = 11_000;
 
 /**
- * The timeout for statements on the spare connection, which the library opens outside the pool when the pool is full. If a query of
- * `inspect()`, for example, times out there, it is sent again through the pool.
+ * The timeout for statements on the spare connection. If a query of `inspect()`, for example, times out
+ * there, it is sent again through the pool.
  */
 const SPARE_LIMIT_MS = 2_500;
 
 /**
- * How long `ping` and `hasHolder` wait for a pool connection, before they open one outside the pool. The time is short, because a locked
- * call with `waitTime: 0` may be waiting for their result, and must fail quickly.
+ * How long `ping` and `hasHolder` wait for a pool connection, before they use the spare one. The time is
+ * short, because a locked call with `waitTime: 0` may be waiting for their result, and must fail quickly.
  */
 const SHORT_POOL_LIMIT_MS = 20;
 

@@ -27,10 +27,7 @@ export interface Moment {
   readonly stretch: object;
 }
 
-/**
- * Splits the statements of one transaction into periods in which it has only read. If a row changes within such a period, another session
- * has changed it.
- */
+/** Splits the statements of one transaction into periods and stretches. */
 export class ReadPeriods {
   private reads = new Set<string>();
   private stretch: object = {};

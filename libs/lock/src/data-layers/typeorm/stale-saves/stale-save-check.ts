@@ -48,16 +48,10 @@ export type UpdateEvent = [
   written?: readonly Column[],
 ];
 
-/**
- * For each transaction that a locked method has begun, the check that keeps its `save()` calls from undoing another session's change. Such
- * a transaction is really a savepoint (`Level`) in the lock's transaction.
- */
+/** The check of each lowered transaction, by the savepoint that the transaction has become. */
 const checks = new WeakMap<Level, StaleSaveCheck>();
 
-/**
- * If a runner's queries run in a transaction that a locked method has begun, on MySQL or MariaDB, returns the check for that transaction's
- * `save()` calls. Otherwise returns undefined.
- */
+/** Returns the check of the lowered transaction in which a runner's queries run, if there is one. */
 export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   if (!isJoined(runner) || runner.joinedTransaction.openSavepoints === 0) return undefined;
   const level = levelOf(handleRegistry.get(runner) ?? { transaction: runner.joinedTransaction });
@@ -65,19 +59,15 @@ export function staleSaveCheckOf(runner: Runner): StaleSaveCheck | undefined {
   return scope && checks.get(scope);
 }
 
-/**
- * Creates a {@link StaleSaveCheck} for each transaction that one locked method begins on MySQL or MariaDB. Such a transaction normally has
- * REPEATABLE READ, but inside a locked method it becomes a savepoint under READ COMMITTED. There, `save()` can overwrite another session's
- * change, which the check detects.
- */
+/** Creates a {@link StaleSaveCheck} for each lowered transaction of one locked method. */
 export class StaleSaveChecks {
   private periods: ReadPeriods | undefined;
 
   constructor(private readonly link: CheckedLink) {}
 
   /**
-   * Called when the locked method has begun a transaction, which becomes a savepoint under READ COMMITTED. Starts checking its `save()`
-   * calls for lost updates, if it would have had a stricter isolation level outside the locked method.
+   * Called when the locked method has begun a transaction. Starts checking its `save()` calls if it would
+   * have had a stricter isolation level outside the locked method.
    *
    * @param scope - the savepoint that the transaction has become
    * @param isolation - a string if the method has named an isolation level
@@ -99,10 +89,7 @@ export class StaleSaveChecks {
   }
 }
 
-/**
- * Rejects a `save()` that would overwrite another session's change with an old value. One instance checks one transaction that a locked
- * method has begun. The risk exists because that transaction runs as a savepoint under READ COMMITTED, instead of under REPEATABLE READ.
- */
+/** Checks the `save()` calls of one lowered transaction. */
 export class StaleSaveCheck {
   private readonly loads = new WeakMap<object, LoadedValues>();
   /** When each entity was loaded. Entities that were loaded without some of their columns are not recorded. */
