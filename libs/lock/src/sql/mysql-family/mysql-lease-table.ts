@@ -21,8 +21,8 @@ export const IS_WRITABLE = "~0 + @@global.read_only /* 'is writable' */";
 export const OUT_OF_RANGE = 1690;
 
 /**
- * The SQL for the lease table on MySQL and MariaDB. The frequent statements check for a read-only server themselves ({@link IS_WRITABLE}),
- * which is faster than a separate query.
+ * The frequent statements check for a read-only server themselves ({@link IS_WRITABLE}), which is faster than
+ * a separate query.
  */
 export class MysqlLeaseTable extends LeaseTable {
   protected readonly now = NOW;
