@@ -59,7 +59,6 @@ export function isListed(error: unknown, { noRollbackFor }: Pick<LockOptions, 'n
   return noRollbackFor?.some((type) => error instanceof type) === true;
 }
 
-/** Whether a call commits although its method has thrown this error. */
 export function keepsWrites(
   error: unknown,
   options: Pick<LockOptions, 'noRollbackFor'>,
