@@ -63,7 +63,7 @@ export async function runUnlockedCall<T>(
 }
 
 /**
- * For tests with `withoutLocks`: runs an `afterCommit()` callback once the locked methods around the running code have succeeded. As with
+ * Runs an `afterCommit()` callback once the locked methods around the running code have succeeded. As with
  * real locks, the callback of a transactional call runs even if a call around that one fails later.
  */
 export function afterUnlockedCalls(work: () => void): void {

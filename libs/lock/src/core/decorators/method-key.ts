@@ -19,7 +19,7 @@ import type { NamedParameter } from './parameter-names.js';
 export interface MethodKey {
   /** The key templates as written. Undefined if the key is a function. */
   readonly template: string | undefined;
-  /** The prefixes of the keys, such as `stock` for `stock:<id>`. A key such as `<tenant>:stock` has no fixed prefix, and adds none. */
+  /** The {@link KeyTemplate.resource} of each template that has one. */
   readonly resources: readonly string[];
   /**
    * Builds the keys for one call from the instance and the arguments.
@@ -131,7 +131,6 @@ function checkedKey(key: unknown, label: string): string {
   return key;
 }
 
-/** A compiled template. */
 export interface KeyTemplate {
   /** As written, for example `stock:<id>`. */
   readonly source: string;

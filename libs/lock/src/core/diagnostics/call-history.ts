@@ -1,6 +1,9 @@
 /**
- * Statistics of this process's recent locked calls, for `LockService.list` and the dashboard. `LockTracker` writes them, and
- * `observe/watch/process-report.ts` reads them. Read `CallHistory` first, then `TemplateHistory` and `ContendedKey`.
+ * Statistics of this process's recent locked calls, for `LockService.list` and the dashboard. `LockTracker`
+ * writes them, and `observe/watch/process-report.ts` reads them. Read `CallHistory` first, then
+ * `TemplateHistory` and `ContendedKey`.
+ *
+ * The statistics have one **row** per key template, such as `stock:<id>`.
  */
 import { HttpException } from '@nestjs/common';
 import type { JobOutcome } from '../../contracts/job-record.js';
@@ -23,19 +26,19 @@ export const FIFTEEN_MINUTES = STEP * STEPS;
 export const RECENT_MS = 60_000;
 
 /**
- * Limits the rows of the lock statistics, which have one row per key template, such as `stock:<id>`. Once there are this many rows, only
- * the templates of decorated methods get a new row. All other new keys share one row.
+ * Once there are this many rows, only the templates of decorated methods get a new row. All other new keys
+ * share one row.
  */
 const MAX_TEMPLATES = 100;
 /**
- * The statistics have one row per key template. A key without a colon, such as a UUID, has no template and gets a row of its own. This
- * limits the number of such rows, because millions of them would hide the templates.
+ * A key without a colon, such as a UUID, has no template and gets a row of its own. This limits the number of
+ * such rows, because millions of them would hide the templates.
  */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;
 /**
- * Statistics are normally kept only for the most recently contended keys. Up to this many older keys are kept too, if a call for them was
- * rejected lately, because their holder may be stuck. Each key takes about 3 KB.
+ * {@link ContendedKeys} keeps up to this many older keys because of a recent rejection. Each key takes about
+ * 3 KB.
  */
 const MAX_STILL_REFUSED = 1_000;
 /** A call that waits longer than this for its lock counts as contention. */
@@ -277,7 +280,7 @@ export class Activity {
   }
 }
 
-/** The statistics of all keys with one template, such as `stock:<id>`. The options of the first call are assumed for all later calls. */
+/** The row of one template. The options of the first call are assumed for all later calls. */
 export class TemplateHistory extends Activity {
   readonly waits = new Durations();
   readonly holds = new Durations();
@@ -321,8 +324,9 @@ export class ContendedKey extends Activity {
   /** When a call of this process last released the key. */
   servedAt = -Infinity;
   /**
-   * The period in which all calls of this process for the key were rejected. A minute without a rejection ends the period, because the lock
-   * may have been free meanwhile.
+   * The period in which all calls of this process for the key were rejected. A long period suggests that the
+   * holder is stuck. A minute without a rejection ends the period, because the lock may have been free
+   * meanwhile.
    */
   private refusals: { readonly from: number; to: number } | undefined;
   /**
@@ -348,8 +352,7 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * Called when a call was rejected because the key was busy. Starts or extends the period in which no call of this process has got the
-   * key. A long period suggests that the holder is stuck.
+   * Called when a call was rejected because the key was busy. Starts or extends the period {@link refusals}.
    *
    * @param excused - milliseconds to leave out at the start of the period, such as the call's `holdAtLeast`
    */
@@ -359,8 +362,8 @@ export class ContendedKey extends Activity {
   }
 
   /**
-   * For how many milliseconds this process has been trying in vain to get the key. A long time suggests a stuck holder. The period ends at
-   * the last rejected call, because the lock may have been free since then.
+   * The length of the period {@link refusals}, in milliseconds. The period ends at the last rejected call,
+   * because the lock may have been free since then.
    */
   refusedFor(now: number): number {
     const { refusals } = this;
@@ -406,8 +409,8 @@ export class ContendedKeys {
   }
 
   /**
-   * Returns the old keys whose statistics must not be dropped yet, because a recent call for them was rejected and their holder may be
-   * stuck. Otherwise many harmless keys, each contended once by a double click, would push out the only sign of a stuck key.
+   * Returns the old keys that stay because of a recent rejection. Otherwise many harmless keys, each
+   * contended once by a double click, would push out the only sign of a stuck key.
    */
   private stillRefused(): readonly [string, ContendedKey][] {
     const since = performance.now() - RECENT_MS;

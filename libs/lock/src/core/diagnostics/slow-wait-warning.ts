@@ -1,8 +1,9 @@
 /**
  * Logs two warnings about slow locks:
- * - "has waited": a call has been waiting long for its lock. Logged at most once per 10 seconds for each method.
- * - "has had no query": the transaction of a lock's holder seems stuck. Logged once for each method, and never with `typeormTransactions()`
- *   or `typeormLock()`.
+ * - "has waited": a call has waited for half its `waitTime`. The warning names the holder and the length of
+ *   the queue, and is logged at most once per 10 seconds for each method.
+ * - "has had no query": the transaction of a lock's holder has sent no query for that long, which is called a
+ *   **stall**. Logged once for each method, and never with `typeormTransactions()` or `typeormLock()`.
  *
  * Neither is logged if `waitTime` is below one second, or is `Infinity`.
  */
@@ -16,7 +17,6 @@ import { LogThrottle } from '../../utils/log-throttle.js';
 import { adviceOnKeyless, adviceOnLease, adviceOnNesting, adviceOnPool, isNested } from './wait-advice.js';
 import { type PooledStrategy } from '../../contracts/internal/strategy-capabilities.js';
 
-/** Calls with a shorter `waitTime` are not watched (milliseconds). */
 const MIN_WAIT_TIME_MS = 1_000;
 
 /** At most one warning per method in this time, so that a contended key can't fill the log (milliseconds). */
@@ -42,10 +42,6 @@ interface Contention {
   readonly heldFor: number;
 }
 
-/**
- * Warns when a call has waited for half its `waitTime`, and names the holder and the length of the queue. Also warns when a holder's
- * transaction has sent no query for that long, because the holder may be waiting for a row that it has locked itself.
- */
 export class SlowWaitWarning {
   private readonly logger = new Logger('DistributedLock');
   private readonly throttle = new LogThrottle(WARNING_INTERVAL_MS);
@@ -86,8 +82,8 @@ export class SlowWaitWarning {
       const transaction = call.hold?.transaction ?? call.hold?.lender?.transaction;
       const stalledFor = transaction?.stalledFor;
       if (call.isStallLogged || !isWorthWatching(request)) return;
-      // The timer also checks whether a lock holder's transaction has stalled. Just after a call has got its lock, its transaction may not
-      // have begun yet. So the timer keeps running for one `waitTime` from then.
+      // Just after a call has got its lock, its transaction may not have begun yet. So the timer keeps
+      // looking for a stall for one `waitTime` from then.
       isNeeded ||= now - call.takenAt < request.waitTime;
       if (stalledFor === undefined) return;
       isNeeded = true;
@@ -212,11 +208,11 @@ export class SlowWaitWarning {
 }
 
 /**
- * The likely cause, for the warning that a transaction has sent no query for a long time: the method is waiting for itself. It has locked a
- * row in the transaction, and now queries that row outside the transaction.
+ * The likely cause of a stall: the method is waiting for itself. It has locked a row in the transaction, and
+ * now queries that row outside the transaction.
  *
- * That happens with the plain client instead of `txHost.tx`, with a second client, or in `outsideLocks()`. A method that is just slow gets
- * the warning too, and needs no change.
+ * That happens with the plain client instead of `txHost.tx`, with a second client, or in `outsideLocks()`. A
+ * method that is just slow gets the warning too, and needs no change.
  */
 const OWN_ROW =
   'a likely cause is a query outside the transaction that waits for a row which its own caller has locked in that transaction';

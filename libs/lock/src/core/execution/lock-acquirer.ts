@@ -83,9 +83,10 @@ export interface LockAcquirerParts {
 }
 
 /**
- * Acquires the locks of one call, one after another. All calls sort their keys in the same way, so two calls with several keys can't
- * deadlock. Nested calls still can, and `LockOrderCheck` warns of that. A nested call first tries to borrow each key from the calls and
- * transactions around it.
+ * Acquires the locks of one call, one after another. All calls sort their keys in the same way, so two calls
+ * with several keys can't deadlock. Nested calls still can, and `LockOrderCheck` warns of that. A nested call
+ * first tries to borrow each key from the calls and transactions around it. Parallel calls that borrow the
+ * same lock run one at a time, so each waits for its **turn**.
  */
 export class LockAcquirer {
   private readonly logger = new Logger('DistributedLock');
@@ -176,8 +177,7 @@ export class LockAcquirer {
     isReported: boolean,
   ): Promise<LockedCall> {
     const { options, holds, keysToTake: keys, outer } = locked;
-    // Nested calls that reuse the same outer lock run one at a time, so this call may have to wait for parallel calls. Inside an open
-    // transaction, that wait is postponed until this call has all its keys. The flag records that a wait was postponed.
+    // Inside an open transaction, the call postpones the wait for a turn until it has all its keys.
     let hasPutOffTurn = false;
     const around = locked.outer === undefined ? undefined : scopeAround()?.transaction;
     let prefetch: KeyPrefetch | undefined;
@@ -218,10 +218,10 @@ export class LockAcquirer {
         if (around?.isOpen === true) {
           hasPutOffTurn ||= hold.needsTurn;
         } else if (hasPutOffTurn) {
-          // Release all keys and start again, to avoid a deadlock.
-          // Parallel nested calls with the same key run one at a time. While the surrounding transaction was open, this call went on to its
-          // next key without waiting for them. That transaction has now ended. A parallel call may be using this call's earlier key, and
-          // waiting for the key that this call has just got.
+          // Release all keys and start again, to avoid a deadlock. While the surrounding transaction was
+          // open, this call went on to its next key without waiting for its turn. That transaction has now
+          // ended. A parallel call may be using this call's earlier key, and waiting for the key that this
+          // call has just got.
           await Promise.all([locked.finish(false), locked.release()]);
           return await runAt(outer, () => this.take(call, options, locked.isReleasedByCaller));
         } else if (hold.needsTurn) {
@@ -255,8 +255,8 @@ export class LockAcquirer {
     const lender = lenderOf(locked.outer, strategy, key);
     if (lender === undefined) return strategy;
     lender.checkReentry(locked.options.limit);
-    // This call reuses an outer call's lock, and may first have to wait for parallel calls that reuse it too. A surrounding transaction
-    // must not commit during that wait. So tell each one to delay its commit until this call has ended.
+    // This call borrows its lock, and may first have to wait for its turn. A surrounding transaction must not
+    // commit during that wait. So tell each one to delay its commit until this call has ended.
     for (let scope = scopeAround(); scope !== undefined; scope = scope.outer && scopeAround(scope.outer)) {
       if (scope.isEntry) scope.transaction.waitForRunningCalls();
     }
@@ -264,10 +264,9 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether the call will run in an outer transaction instead of beginning its own.
-   *
-   * Nested calls with the same key run one at a time. A call that joins a transaction must join it first, and only then wait for those
-   * other calls. The opposite order would deadlock: see {@link LockedCall}.
+   * Whether the call will run in an outer transaction instead of beginning its own. Such a call must join the
+   * transaction first, and only then wait for its turn. The opposite order would deadlock: see
+   * {@link LockedCall}.
    */
   private joinsTransaction({ holds, options, isReleasedByCaller }: LockedCall): boolean {
     if (isReleasedByCaller) return false;
@@ -284,9 +283,8 @@ export class LockAcquirer {
   ): Promise<Hold> {
     if (lenderOf(locked.outer, keyRequest.strategy, key.key) !== undefined)
       return this.acquireInTree(locked, keyRequest, undefined);
-    // Throws if the call is inside a transaction whose commit the library can't observe, as with `@Transactional()` above the lock
-    // decorator. The lock would be released before that commit. `typeormLock()` may be able to join such a transaction, so for that
-    // strategy the check comes later, once the lock is granted.
+    // `typeormLock()` may be able to join an unseen transaction, so for that strategy the check comes later,
+    // once the lock is granted.
     const isInUnseen = this.isInUnseenTransaction(keyRequest);
     if (isInUnseen && keyRequest.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);
@@ -462,8 +460,9 @@ export class LockAcquirer {
   }
 
   /**
-   * Whether a call requests an exclusive lock inside a transaction whose commit the library can't observe. The lock would then be released
-   * before the commit. Always false if a test has replaced the strategy, because a test's transaction is never committed.
+   * Whether a call requests an exclusive lock inside a transaction whose commit the library can't observe, as
+   * with `@Transactional()` above the lock decorator. The lock would then be released before the commit.
+   * Always false if a test has replaced the strategy, because a test's transaction is never committed.
    */
   private isInUnseenTransaction({ request, strategy }: KeyRequest): boolean {
     const guardsRows = request.limit === undefined && strategy.isOfTest !== true;

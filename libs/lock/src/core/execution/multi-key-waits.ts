@@ -19,8 +19,7 @@ export class MultiKeyWaits implements LaterKeys {
   private current: TrackedLock | undefined;
 
   /**
-   * `typeormLock()` can wait for several consecutive keys of a call in one request. This creates the object that tracks which of those keys
-   * is being waited for. Returns undefined if the call will make no such request.
+   * Returns undefined if no request of the call will wait for later keys.
    *
    * @param begin - records that the call has begun to wait for a key
    */
@@ -33,8 +32,8 @@ export class MultiKeyWaits implements LaterKeys {
     const at = strategies.findIndex((strategy) => strategy.locksInTransaction === true);
     if (at < 0) return undefined;
     const later = new Map<string, CallKey>();
-    // Collects the consecutive keys of `typeormLock()`, which waits for them in one request. The loop stops at a key of another strategy.
-    // Taking any later key before that one would break the order in which all calls lock, and could deadlock.
+    // The later keys must be consecutive, so the loop stops at a key of another strategy. Taking any later
+    // key before that one would break the order in which all calls lock, and could deadlock.
     for (let next = at + 1; strategies[next] === strategies[at]; next += 1) {
       const key = keysToTake[next];
       if (lenderOf(outer, strategies[at], key.key) === undefined) later.set(key.key, key);
@@ -54,8 +53,8 @@ export class MultiKeyWaits implements LaterKeys {
   }
 
   /**
-   * Runs the one request in which `typeormLock()` waits for several keys of a call. During the request, the strategy reports the key that
-   * it is waiting for to {@link waitsFor}. Reports after the end of the request, as after a timeout, are ignored.
+   * Runs the request for the first key. During the request, the strategy reports the key that it is waiting
+   * for to {@link waitsFor}. Reports after the end of the request, as after a timeout, are ignored.
    */
   async during<T>(first: TrackedLock, request: () => Promise<T>): Promise<T> {
     this.waits.set(this.first.key, (this.current = first));
@@ -76,16 +75,15 @@ export class MultiKeyWaits implements LaterKeys {
   }
 
   /**
-   * Returns the key that an error is about, if that is one of the call's later keys. Otherwise undefined. The request for the first key can
-   * fail with such an error, because `typeormLock()` waits for the later keys in the same request.
+   * Returns the key that an error is about, if that is one of the call's later keys. Otherwise undefined. The
+   * request for the first key can fail with such an error.
    */
   keyOf(error: unknown): CallKey | undefined {
     return error instanceof LockError && error.key !== undefined ? this.later.get(error.key) : undefined;
   }
 
   /**
-   * Continues the statistics of a call's wait for a key, which were paused while the call waited for another of its keys. Returns the
-   * record of that wait, or undefined if the call has not waited for this key yet.
+   * Resumes the paused wait for a key, and returns it. Undefined if the call has not waited for this key yet.
    */
   resume({ key }: CallKey): TrackedLock | undefined {
     const tracked = this.waits.get(key);

@@ -81,10 +81,7 @@ export class Shutdown {
   private readonly steps = this.takeSteps();
   /** Settles when the steps of the current phase have finished. */
   private progress: Promise<unknown> | undefined;
-  /**
-   * For how many milliseconds the shutdown has waited for calls and stores so far. The time that Nest and the application's hooks take
-   * doesn't count.
-   */
+  /** The shutdown's clock: for how many milliseconds it has waited for calls and stores so far. */
   private waited = 0;
   private readonly retiring = new AbortController();
   private readonly draining = new AbortController();
@@ -96,8 +93,8 @@ export class Shutdown {
    */
   readonly signal: AbortSignal = this.draining.signal;
   /**
-   * The delay before a new call is rejected in the last phase of the shutdown, when the stores are closing. All calls share one timer,
-   * because overlapping timers would keep the process alive forever.
+   * The delay before a new call is rejected in the phase `closing`. All calls share one timer, because
+   * overlapping timers would keep the process alive forever.
    */
   private refusalPause: Promise<void> | undefined;
 
@@ -134,14 +131,14 @@ export class Shutdown {
     // During the shutdown, an event handler may wait this long for its lock, even if its `waitTime` is longer.
     const eventTime = Math.max(SHUTDOWN_STEP_TIMEOUT_MS, holderTime / 2);
 
-    // The phase `retiring`: this server starts no more scheduled jobs, and becomes no leader. The application is about to close what its
-    // jobs and leaders need, so other servers must take over.
+    // The phase `retiring`. The application is about to close what its jobs and leaders need, so other
+    // servers must take over.
     const claims = jobs?.endClaims();
     this.retiring.abort();
     yield;
 
-    // The phase `draining`: waits for the calls that wait for or hold a lock. Waiting event handlers are not awaited yet, because a message
-    // consumer that is still open would keep adding new ones.
+    // The phase `draining`. Waiting events are not awaited yet, because a message consumer that is still open
+    // would keep adding new ones.
     this.draining.abort();
     const drainingSince = performance.now();
     const hasOldWaiters = anyOf(waiting, isOrdinary);
@@ -176,15 +173,16 @@ export class Shutdown {
     }, CONSUMERS_CLOSE_MS).unref();
     yield;
 
-    // The shutdown phase `events`: lets the event handlers finish. They have until `eventTime` to get their locks, and `holderTime` (the
-    // option `shutdownTimeout`) more to run.
+    // The phase `events`. Events have until `eventTime` to get their locks, and `holderTime` (the option
+    // `shutdownTimeout`) more to run.
     clearInterval(consumerTimer);
     await this.waitWhile(() => events.backlog.size > 0, eventTime);
     clearTimeout(eventTimer);
     events.drop();
     await this.waitWhile(anyOf(waiting, isEvent), eventTime + holderTime);
     await this.waitWhile(anyOf(holding, isEvent), eventTime + holderTime);
-    // The deadline for calls that began during the shutdown. They get up to one more second, even if `shutdownTimeout` is used up already.
+    // The deadline for late calls. They get up to one more second, even if `shutdownTimeout` is used up
+    // already.
     let lastCallsEnd = Math.max(holderTime, this.waited + Math.min(holderTime, SHUTDOWN_STEP_TIMEOUT_MS));
     const finishLateCalls = async (): Promise<void> => {
       await this.waitWhile(anyOf(waiting), lastCallsEnd);
@@ -196,16 +194,16 @@ export class Shutdown {
     const latestEnd = eventTime + holderTime + SHUTDOWN_STEP_TIMEOUT_MS;
     let followUpTime = Math.max(MIN_FOLLOW_UP_WAIT_MS, holderTime);
     const hasFollowUps = (): boolean => followUps.due.length > 0;
-    // Waits for the last locked calls and `afterCommit()` callbacks. This is a loop, because a callback may start a locked call without
-    // awaiting it, and that call may register another callback.
+    // Waits for the last locked calls and follow-ups. This is a loop, because a follow-up may start a locked
+    // call without awaiting it, and that call may register another follow-up.
     const finishLastWork = async (): Promise<void> => {
       await finishLateCalls();
       const began = this.waited;
       const until = Math.min(began + followUpTime, latestEnd);
       while (this.waited < until && hasFollowUps()) {
         await this.waitWhile(hasFollowUps, until);
-        // The `afterCommit()` callbacks may have called locked methods, so the shutdown waits for those calls too. It waits until the
-        // callbacks' deadline (`until`), or until `shutdownTimeout` is over if that is later.
+        // The follow-ups may have called locked methods, so the shutdown waits for those calls too. It waits
+        // until the follow-ups' deadline (`until`), or until `shutdownTimeout` is over if that is later.
         lastCallsEnd = Math.max(lastCallsEnd, until);
         await finishLateCalls();
       }
@@ -215,7 +213,7 @@ export class Shutdown {
     await finishLastWork();
     yield;
 
-    // The phase `closing`: new calls are rejected from here on, and the stores are closed.
+    // The phase `closing`.
     await finishLastWork();
     warnOfHolders(holding);
     events.drops.close();
@@ -232,7 +230,7 @@ export class Shutdown {
     );
   }
 
-  /** Acquires the lock for a call that begins during the shutdown. The call may wait for a second at most. */
+  /** Acquires the lock for a late call, which may wait for a second at most. */
   async acquireLate(
     { event, request }: KeyRequest,
     send: (request: LockRequest) => Promise<StrategyLease>,
@@ -263,14 +261,14 @@ export class Shutdown {
     }
   }
 
-  /** Waits until the work is done, or until the shutdown's total waiting time ({@link waited}) reaches `until` milliseconds. */
+  /** Waits until the work is done, or until {@link waited} reaches `until`. */
   private async waitFor(work: Promise<unknown> | undefined, until: number): Promise<void> {
     const began = performance.now();
     if (work !== undefined) await withTimeout(Math.max(0, until - this.waited), work);
     this.waited += Math.max(0, performance.now() - began);
   }
 
-  /** Waits until the condition is false, or until the shutdown's total waiting time ({@link waited}) reaches `until` milliseconds. */
+  /** Waits until the condition is false, or until {@link waited} reaches `until`. */
   private async waitWhile(isAnyLeft: () => boolean, until: number): Promise<void> {
     while (this.waited < until && isAnyLeft()) {
       const began = performance.now();

@@ -107,9 +107,8 @@ export class LeaderElection {
         isFirst = false;
         if (await this.runTerm(lease)) return;
       } catch (error) {
-        // If the leader election was stopped, the error is expected, so return without logging it. At shutdown, `signal` aborts first, and
-        // stops a process that is still waiting to lead. A process that leads goes on until `stop` aborts, so its errors are logged until
-        // then.
+        // If the election was stopped, the error is expected, so return without logging it. A process that
+        // leads goes on after `withdrawal` has aborted, so its errors are logged until `stop` aborts.
         const isStopped = lease === undefined ? signal.aborted : this.stop.aborted;
         if (isStopped || (hasCaller && error instanceof LockShutdownError)) return;
         // Only the first attempt throws a configuration error. A later one can't come from the options: the store may have restarted with a
@@ -133,8 +132,8 @@ export class LeaderElection {
   }
 
   /**
-   * Runs the leader's work for one period of leadership, and releases the lock. Resolves to true if the work has finished, and to false if
-   * the process should try to lead again.
+   * Runs one term, and releases the lock. Resolves to true if the work has finished, and to false if the
+   * process should try to lead again.
    */
   private async runTerm(lease: Lease): Promise<boolean> {
     await using held = lease;

@@ -345,8 +345,8 @@ async function awaitQuery<T>({ runtime }: Partial<LockServiceParts>, query: Prom
   try {
     return await query;
   } catch (error) {
-    // During the shutdown, a plain `LockUnavailableError` is replaced by one that blames the shutdown. A subclass is kept, because it comes
-    // from a custom strategy, and the application may catch it by its class.
+    // A subclass of `LockUnavailableError` is kept, because it comes from a custom strategy, and the
+    // application may catch it by its class.
     const isPlain = error instanceof LockUnavailableError && error.name === LockUnavailableError.name;
     if (!isPlain || !runtime?.shutdown?.isClosing) throw error;
     throw new LockUnavailableError(

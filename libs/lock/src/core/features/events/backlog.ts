@@ -25,14 +25,14 @@ import { FILLING_SHARE, FreeHeap, MIN_MEASURED_EVENTS } from '../../execution/he
 import type { CallSpec } from '../../call/call-spec.js';
 
 /**
- * When waiting events have filled the heap, events from message brokers may still wait. This is the size of their reserve, in events per MB
- * of the heap limit. A waiting event takes about 12 KB.
+ * The size of the message brokers' reserve, in events per MB of the heap limit. A waiting event takes about
+ * 12 KB.
  */
 const RESERVE_PER_MB = 8;
 
 /**
- * When the heap is full, a new event can't wait, and gets only one non-waiting request for its lock. At most this many such requests run at
- * a time. Each takes as much memory as a waiting event, and lasts for seconds if the store doesn't respond.
+ * At most this many tries run at a time. Each takes as much memory as a waiting event, and lasts for seconds
+ * if the store doesn't respond.
  */
 const MAX_TRIES = 300;
 

@@ -37,7 +37,7 @@ import { DelayedListeners } from './delayed-listeners.js';
 interface BlockingSender {
   readonly node: TreeNode;
   readonly end: Promise<unknown>;
-  /** Makes the method or transaction that emitted the event fail with this error when it ends. */
+  /** Makes the sender fail with this error when it ends. */
   fail(error: Error): void;
   /** After `fail`, resolves `end` at once, so that the listeners can go on. */
   letGo(): void;
@@ -47,9 +47,10 @@ interface BlockingSender {
 const delayedListeners = new DelayedListeners();
 
 /**
- * Checks whether an event listener was explicitly given a transaction: whether one of the values is its `tx` or entity manager.
- * `AsyncResource.bind` runs the check outside the listener's async context. The listener inherits that context from the emitting code, so
- * the ORM would find the transaction there even if it was not passed.
+ * Checks whether an event listener was explicitly given a transaction: whether one of the values is its `tx`
+ * or entity manager. `AsyncResource.bind` runs the check outside the listener's async context. The listener
+ * inherits that context from its sender, so the ORM would find the transaction there even if it was not
+ * passed.
  */
 const isAmong = AsyncResource.bind((transaction: TransactionScope, values: readonly unknown[]) =>
   transaction.isAmong(values),
@@ -62,8 +63,9 @@ export function asListeners<T>(event: readonly unknown[], emit: () => T): T {
 }
 
 /**
- * Wraps `emitAsync()`, and records that the emitting code awaits the listeners, so that they may reuse its locks at once. A locked call
- * that a listener makes after `emitAsync()` has settled must wait for the emitting code, as after `emit()`.
+ * Wraps `emitAsync()`, and records that the sender awaits the listeners, so that they may reuse its locks at
+ * once. A locked call that a listener makes after `emitAsync()` has settled must wait for the sender, as
+ * after `emit()`.
  */
 export function asAwaitedListeners(event: readonly unknown[], emit: () => unknown): unknown {
   const frame = frameOfSender();
@@ -78,7 +80,7 @@ function frameOfSender(): Frame | undefined {
 }
 
 /**
- * If an event listener's call needs a key that the code which emitted the event holds, returns a promise that resolves when the call may
+ * If a listener's call needs a key that its sender holds, returns a promise that resolves when the call may
  * proceed. Returns undefined if the call may proceed at once, or is not made by a listener.
  */
 export function waitForSender(
@@ -97,9 +99,9 @@ export function waitForSender(
     const strategy = strategyOf(typed);
     const lender = lenderOf(call.outer, strategy, key);
     if (own.some((node) => node === lender?.owner)) continue;
-    // The listener needs a key that the code which emitted the event may hold. Go through the locked methods and transactions around that
-    // code, the innermost first, and wait for the first that blocks the key. After the wait, this function is called again, and finds any
-    // holder further out.
+    // Go through the locked methods and transactions around the sender, the innermost first, and wait for the
+    // first that blocks the key. After the wait, this function is called again, and finds any holder further
+    // out.
     for (let frame: Frame | undefined = sender.frame; frame !== undefined; frame = frame.outer) {
       const blocker = blockingSenderAt(frame, strategy, key, given);
       if (blocker !== undefined) return waitFor(blocker, call, typed, own);
@@ -117,8 +119,8 @@ export function waitForSender(
 }
 
 /**
- * Whether an event listener's call writes data that the emitting code has locked. That is assumed if the call has a transaction, and needs
- * a key that is held by the emitting code or by that code's transaction.
+ * Whether a listener's call writes data that its sender has locked. That is assumed if the call has a
+ * transaction, and needs a key that is held by the sender or by the sender's transaction.
  */
 function writesWithKeyOf(
   { frame }: Sender,
@@ -175,14 +177,15 @@ function blockingSenderAt(
 }
 
 /**
- * Makes an event listener's locked call wait until the method or transaction that emitted the event has ended.
+ * Makes a listener's call wait until its sender has ended.
  *
- * If the emitting method awaits the listener's result, the two deadlock, and only a timeout can detect that. At the timeout, the listener
- * proceeds, and the emitting method fails, even if it was merely slow.
+ * If the sender awaits the listener's result, the two deadlock, and only a timeout can detect that. At the
+ * timeout, the listener proceeds, and the sender fails, even if it was merely slow.
  *
- * @param own - the locked calls and savepoints that the listener is inside. They are marked as waiting, so that a deadlock is detected if
- *   the emitting method waits for one of them.
- * @throws {LockConfigurationError} the heap has no room for another waiting listener. The emitting method then fails too.
+ * @param own - the locked calls and savepoints that the listener is inside. They are marked as waiting, so
+ *   that a deadlock is detected if the sender waits for one of them.
+ * @throws {LockConfigurationError} the heap has no room for another waiting listener. The sender then fails
+ *   too.
  */
 function waitFor(
   blocker: BlockingSender,
