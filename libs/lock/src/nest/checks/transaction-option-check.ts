@@ -13,8 +13,7 @@ import { providedObjectsOf } from '../setup/provider-discovery.js';
 import { StrategyTransactions } from '../setup/strategy-transaction-check.js';
 
 /**
- * Checks at startup that locked methods set the option `transaction` where a default could do harm. Does nothing unless `LockModule` has
- * the option `transactions`.
+ * Does nothing unless `LockModule` has the option `transactions`.
  *
  * @throws {LockConfigurationError} a method must say whether it has a transaction.
  */

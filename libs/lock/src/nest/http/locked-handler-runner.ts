@@ -31,8 +31,9 @@ import {
 import { waitForClose, nodeResponse, type HttpResponse } from './http-response-utils.js';
 
 /**
- * How long a handler's Observable may go on inside its transaction after Nest has unsubscribed, as at a timeout or a hang-up. The
- * transaction is then rolled back. The time is below the default `waitTime`, so that the client's retry gets the lock.
+ * How long a handler's Observable may go on inside its transaction after Nest has unsubscribed. The
+ * transaction is then rolled back. The time is below the default `waitTime`, so that the client's retry gets
+ * the lock.
  */
 const MAX_FINISH_WAIT_MS = 3_000;
 
@@ -147,9 +148,9 @@ class HandlerRun {
     this.isUnfinished = false;
     this.unsubscribed.removeEventListener('abort', this.onUnsubscribe);
     if (!isStreamed(body) || response === undefined) return this.end();
-    // The handler has returned a file, but Nest has unsubscribed, as after a timeout or a hang-up. So commit and release the lock now,
-    // without waiting for the response. The file's stream doesn't need the transaction: it runs outside it, and can see the handler's
-    // writes only after the commit.
+    // The handler has returned a file, but Nest has unsubscribed. So commit and release the lock now, without
+    // waiting for the response. The file's stream doesn't need the transaction: it runs outside it, and can
+    // see the handler's writes only after the commit.
     if (this.unsubscribed.aborted && body instanceof StreamableFile) return this.end();
     // Nest sends a streamed body after the handler has returned it, so keep the lock until the response is closed.
     waitForClose(response).then(() => this.end(), this.reject);
@@ -157,8 +158,8 @@ class HandlerRun {
   }
 
   /**
-   * Called when Nest unsubscribes from the handler's result, after a timeout or a hang-up. Nest 10 doesn't unsubscribe at a hang-up unless
-   * the handler has `@Sse()`, so with Nest 10 an Observable keeps its lock until it completes.
+   * Nest 10 doesn't unsubscribe at a hang-up unless the handler has `@Sse()`, so with Nest 10 an Observable
+   * keeps its lock until it completes.
    */
   private readonly onUnsubscribe = (): void => {
     if (this.handler.isEventStream) return this.end();

@@ -59,8 +59,8 @@ const BULL: QueuePackage = {
   noDelay: 0,
   // In Bull, the job's name is optional: `add(data, options)`.
   optionsIndex: ([name]) => (typeof name === 'string' ? 2 : 1),
-  // The library holds a job back by delaying it until the transaction ends. Bull can't move a delayed job to the front of its queue, so a
-  // job with `lifo` is not held back, unless it also has a priority, which makes Bull ignore `lifo`.
+  // Bull can't move a delayed job to the front of its queue, so a job with `lifo` is not held back, unless it
+  // also has a priority, which makes Bull ignore `lifo`.
   canHold: (options) => isPlainJob(options) && !goesToFront(options),
 };
 

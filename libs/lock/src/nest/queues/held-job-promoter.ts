@@ -1,6 +1,7 @@
 /**
- * Starts the BullMQ or Bull jobs that were held back with a delay until a transaction ended (see `hold-jobs-until-commit.ts`). The jobs
- * enter their queue in the order in which they were added.
+ * Starts the BullMQ or Bull jobs that were held back with a delay until a transaction ended (see
+ * `hold-jobs-until-commit.ts`). To **promote** such a job is to end its delay, so that workers can take it.
+ * The jobs enter their queue in the order in which they were added.
  */
 import { withTimeout } from '../../utils/with-timeout.js';
 import {
@@ -25,7 +26,7 @@ export const HOLD_DELAY_MS = 59_993;
  */
 const MAX_PROMOTION_MS = 10_000;
 
-/** Promotes the jobs of one queue that the library has delayed until the end of a transaction, so that workers can take them. */
+/** Promotes the held jobs of one queue. */
 export class JobStarter {
   private readonly running = new Set<Promise<unknown>>();
   /**
@@ -37,8 +38,8 @@ export class JobStarter {
   constructor(private readonly queue: Queue) {}
 
   /**
-   * Promotes delayed jobs, so that workers can take them, and never rejects. If a job can't be started now, because the queue's server is
-   * down, the job starts when its delay ends.
+   * Promotes jobs, and never rejects. If a job can't be started now, because the queue's server is down, the
+   * job starts when its delay ends.
    */
   start(jobs: readonly Job[]): Promise<unknown> {
     const starting = keepsOrderOfCommands(this.queue) ? this.startTogether(jobs) : this.startInTurn(jobs);
@@ -52,10 +53,9 @@ export class JobStarter {
   }
 
   /**
-   * Promotes all the given delayed jobs at once, so that workers can take them.
-   *
-   * This is for a queue with a single connection, where commands arrive in the order in which they were sent. The next group of jobs
-   * therefore waits only until these commands are sent. It stays in order without waiting for their replies.
+   * Promotes all the jobs at once. This is for a queue with a single connection, where commands arrive in the
+   * order in which they were sent. The next group of jobs therefore waits only until these commands are sent.
+   * It stays in order without waiting for their replies.
    */
   private async startTogether(jobs: readonly Job[]): Promise<void> {
     const checking = Promise.all(jobs.map((job) => this.isStored(job)));

@@ -19,25 +19,22 @@ import { findQueues } from './queue-finder.js';
 import { wrapBelowOverrides, wrapUnlessSpied } from './queue-wrappers.js';
 import type { Job, JobOptions, Queue, QueuePackage } from './bull-adapters.js';
 
-/**
- * After its transaction has ended, a locked call promotes the queue jobs that were delayed until then. This is how long the call waits for
- * those promotions.
- */
+/** How long a locked call waits for its held jobs to start, after its transaction has ended. */
 const MAX_START_WAIT_MS = 1_000;
 
 /** How long `close()` of a queue waits for the promotions of delayed jobs that are in progress. */
 const MAX_CLOSE_WAIT_MS = 10_000;
 
 /**
- * The methods with which code waits or polls for a queue job. If the job is being held back until the transaction ends, each of these
- * methods starts the job at once. Otherwise a locked method that awaits `job.waitUntilFinished()` would wait for its own commit.
+ * The methods with which code waits or polls for a queue job. Each of these methods starts a held job at
+ * once. Otherwise a locked method that awaits `job.waitUntilFinished()` would wait for its own commit.
  */
 const JOB_WAIT_METHODS = ['waitUntilFinished', 'finished', 'getState', 'isCompleted', 'isWaiting'];
 
-/** A job that is held back until its transaction ends, and the object that will then start the job in its queue. */
+/** A held job, and the object that will start the job in its queue. */
 type HeldJob = readonly [Job, JobStarter];
 
-/** For each transaction, the queue jobs that are held back until it ends, in the order in which they were added. */
+/** The held jobs of each transaction, in the order in which they were added. */
 const heldJobs = new WeakMap<Transaction, Map<Job, JobStarter>>();
 
 /**
@@ -54,7 +51,7 @@ export function holdJobsOfQueues(modules: ModulesContainer): void {
       attempt(() => new JobHolder(queue, found).wrapQueue());
 }
 
-/** Wraps the methods of one queue, so that the queue holds back the jobs that are added inside a locked call's transaction. */
+/** Wraps the methods of one queue, so that the queue holds jobs back. */
 class JobHolder {
   private readonly starter: JobStarter;
   /** The running calls of `add()` and `addBulk()` that may hold their jobs, each with its transaction. */
@@ -85,8 +82,8 @@ class JobHolder {
       });
       return this.holdAdded(addBulk(jobs, ...rest), transaction);
     });
-    // Code may fetch a job by its id and wait for it, while the job is still held back until the commit. Waiting on the fetched job must
-    // start it, or the call would wait for its own commit. Fetching alone, as in a check for duplicates, doesn't start the job.
+    // Code may fetch a held job by its id, and then wait for it. Fetching alone, as in a check for
+    // duplicates, doesn't start the job.
     wrapUnlessSpied(queue, 'getJob', (getJob, args) => {
       const transactions = transactionsOfCalls().filter((each) => heldJobs.has(each));
       if (transactions.length === 0) return getJob(...args);
@@ -158,10 +155,8 @@ class JobHolder {
   }
 
   /**
-   * A job that is added inside a locked call's transaction is held back until the commit. If the call waits for that job, as with
-   * `waitUntilFinished()`, the job must start at once.
-   *
-   * The object from `add()` has methods that do so, but `getJob()` returns a new object. This patches the new object in the same way.
+   * Makes the {@link JOB_WAIT_METHODS} of a fetched job start that job. The methods of the object from
+   * `add()` already do so, but `getJob()` returns a new object.
    */
   private watchFetched(fetched: unknown, transactions: readonly Transaction[]): void {
     if (!hasHoldDelay(fetched)) return;
@@ -229,8 +224,8 @@ function startHeld(
 }
 
 /**
- * Promotes queue jobs that the library has delayed until the end of a transaction, so that workers can take them now. The locked call
- * awaits the result. That way the next call with the same lock finds the jobs in the queue, and a script can exit safely.
+ * Starts held jobs. The locked call awaits the result. That way the next call with the same lock finds the
+ * jobs in the queue, and a script can exit safely.
  */
 function start(jobs: readonly HeldJob[]): Promise<void> | undefined {
   if (jobs.length === 0) return undefined;
