@@ -1,8 +1,9 @@
 /**
- * A **notice** is a report in which a process tells other servers and the CLI about one of its locks that is in trouble. Notices are stored
- * as rows of a table that exists anyway, so they need no migration and no further privilege. `typeormLock()` uses the lock table
- * (`notice-table.ts`), and `sqlLock()` its lease table (`lease-table.ts`). In the current format (1), notices use these columns of both
- * tables:
+ * A **notice** is a report in which a process tells other servers and the CLI about one of its locks that is
+ * stuck, lost or much contended. Notices are stored as rows of a table that exists anyway, so they need no
+ * migration and no further privilege. `typeormLock()` uses the lock table (`notice-table.ts`), and
+ * `sqlLock()` its lease table (`lease-table.ts`). In the current format (1), notices use these columns of
+ * both tables:
  *
  * | column     | value                                                                                               |
  * | ---------- | --------------------------------------------------------------------------------------------------- |
@@ -10,7 +11,8 @@
  * | `name`     | a part of the text, encoded as a job's record is. Only a long key needs several parts               |
  * | `taken_at` | when it was last posted                                                                             |
  *
- * The ids of locks are hexadecimal, so notices sort after them, and the primary key finds them. Each statement commits by itself.
+ * The ids of locks are hexadecimal, so notices sort after them, and the primary key finds them. Each
+ * statement commits by itself.
  */
 import { randomBytes } from 'node:crypto';
 import { unescape } from 'node:querystring';
@@ -21,22 +23,20 @@ import { POST_INTERVAL_MS } from './notice-timer.js';
 import type { StatementResult } from './statement-script.js';
 
 /**
- * The age after which a notice (a process's report of a stuck or lost lock) is ignored. A running process rewrites its notices more often,
- * so an older notice belongs to a process that has ended or is paused.
+ * The age after which a notice is ignored. A running process rewrites its notices more often, so an older
+ * notice belongs to a process that has ended or is paused.
  */
 export const MAX_AGE_MS = 3 * POST_INTERVAL_MS;
 
 /**
- * How long a statement may wait for a locked table when it reads or writes notices, the rows in which processes report their stuck or lost
- * locks. Without a limit, such statements would pile up in the server during a backup, even after their connections were closed.
+ * How long a statement may wait for a locked table when it reads or writes notices. Without a limit, such
+ * statements would pile up in the server during a backup, even after their connections were closed.
  */
 export const MAX_TABLE_WAIT_SECONDS = 1;
 
 export const HAS_NOTICE_ID = "id > 'notice' AND id < 'noticf'";
 
-/**
- * A table row with one part of a notice (a process's report of a stuck or lost lock). Its strings are ASCII without quotes or backslashes.
- */
+/** A table row with one part of a notice. Its strings are ASCII without quotes or backslashes. */
 export interface NoticeRow {
   readonly id: string;
   readonly name: string;
@@ -45,8 +45,8 @@ export interface NoticeRow {
 }
 
 /**
- * Stores this process's notices (its reports of stuck or lost locks) as table rows, and reads those of all processes. A long notice is
- * split over several rows. A subclass has the SQL for its table.
+ * Stores this process's notices as table rows, and reads those of all processes. A long notice is split over
+ * several rows. A subclass has the SQL for its table.
  */
 export abstract class NoticeRows {
   protected readonly prefix: string = `notice${randomBytes(8).toString('hex')}`;
@@ -67,10 +67,7 @@ export abstract class NoticeRows {
     return [...notices.values()].map(({ text, age }) => ({ text: unescape(text), age: Math.max(0, age) }));
   }
 
-  /**
-   * Writes this process's notices, its reports of locks that are stuck, lost or much contended. It also deletes the earlier notices that no
-   * longer apply.
-   */
+  /** Writes this process's notices, and deletes the earlier notices that no longer apply. */
   async post(notices: readonly Notice[]): Promise<void> {
     const rows = new Map(notices.flatMap((notice) => this.rowsOf(notice)).map((row) => [row.id, row]));
     const over = [...this.posted].filter((id) => !rows.has(id));
@@ -90,7 +87,7 @@ export abstract class NoticeRows {
   }
 }
 
-/** The upsert clause with which a process overwrites its previous notices, the rows in which it reports its stuck or lost locks. */
+/** The upsert clause with which a process overwrites its previous notices. */
 export function overwritingNotices(family: 'postgres' | 'mysql'): string {
   const update = (given: (column: string) => string): string =>
     ['name', 'token', 'taken_at'].map((column) => `${column} = ${given(column)}`).join();
