@@ -1,6 +1,6 @@
 /*
- * Builds the dashboard's job rows from two sources. A job's record in the store has its last run and its status. The processes remember the
- * job's other runs of the last 15 minutes.
+ * Builds the dashboard's job rows from two sources. A job's **record** is in the store, and has its last run
+ * and its status. The processes remember the job's other runs of the last 15 minutes.
  */
 import type { JobRecord, JobRun, OwnJob } from '../../contracts/job-record.js';
 import { storedForms } from '../../contracts/keys/stored-key.js';
@@ -12,7 +12,7 @@ import type { Hold, JobRow } from './model/dashboard.types.js';
 import type { ClusterSnapshot } from './snapshot/cluster-snapshot.js';
 import { withPid } from './model/formatting.js';
 
-/** A scheduled `@ExclusiveJob`: its status record from the store, or, if there is no record, what this application knows about it. */
+/** A scheduled `@ExclusiveJob`: its record, or, if there is none, what this application knows about it. */
 export type ListedJob = JobRecord | OwnJob;
 
 /**
@@ -22,8 +22,8 @@ export type ListedJob = JobRecord | OwnJob;
 const MAX_SAME_RUN_MS = 10_000;
 
 /**
- * Returns the jobs' status records from the store, plus the application's own jobs that have no record. A record is missing if the strategy
- * keeps none, the table doesn't exist, or the store was emptied.
+ * Returns the jobs' records, plus the application's own jobs that have no record. A record is missing if the
+ * strategy keeps none, the table doesn't exist, or the store was emptied.
  */
 export function withOwnJobs(records: readonly JobRecord[], own: readonly OwnJob[]): readonly ListedJob[] {
   const hasRecord = ({ strategy, key, label, schedule }: OwnJob): boolean =>
@@ -129,7 +129,7 @@ function mergeWithRecord(
   // Whether the job ran too often to draw each run as a bar. The dashboard draws a column chart instead, but only while `runs` is empty. So
   // in that case no runs are added to `runs` below.
   const hasColumns = runs.length === 0 && row.activity.taken.some((taken) => taken > 0);
-  // The finished runs that a process remembers, but that were never written to the job's status record in the store. They have no
+  // The finished runs that a process remembers, but that were never written to the job's record. They have no
   // `outcome`. One of them may be newer than the record's last run, and is then shown as the last run.
   const unrecorded = runs.filter(({ to, outcome }) => to > 0 && outcome === undefined);
   return {
@@ -150,8 +150,8 @@ function mergeWithRecord(
 }
 
 /**
- * Adds recent runs from a job's status record in the store that no process has reported, because their process has ended or can't be
- * queried.
+ * Adds the recent runs in a job's record that no process has reported, because their process has ended or
+ * can't be queried.
  */
 export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefined)[]): readonly Hold[] {
   const isMissing = (run: Hold | undefined): run is Hold =>
@@ -162,10 +162,11 @@ export function withRuns(known: readonly Hold[], runs: readonly (Hold | undefine
 }
 
 /**
- * Converts a run from a job's status record in the store to a bar for the dashboard's timeline.
+ * Converts a run from a job's record to a bar for the dashboard's timeline.
  *
- * The bar's ends, `from` and `to`, are in milliseconds ago, and `to: 0` means "still running". So a finished run gets a `to` of at least 1,
- * even if its server's clock is ahead. If the server died during the run, the end is unknown, and the bar has no length.
+ * The bar's ends, `from` and `to`, are in milliseconds ago, and `to: 0` means "still running". So a finished
+ * run gets a `to` of at least 1, even if its server's clock is ahead. If the server died during the run, the
+ * end is unknown, and the bar has no length.
  */
 function holdOf(
   { startedAt, endedAt, outcome, error, server: { host } }: JobRun,

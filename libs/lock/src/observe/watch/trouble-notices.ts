@@ -30,32 +30,32 @@ import {
 } from './model/peer-protocol.js';
 
 /**
- * Once a key has been held or awaited for this long, its process writes a report about it (a notice) to the store, for other processes to
- * see. The time is less than the default `waitTime`, so that a call which times out is reported.
+ * Once a key has been held or awaited for this long, its process writes a notice about it. The time is less
+ * than the default `waitTime`, so that a call which times out is reported.
  */
 const MIN_TROUBLE_MS = 4_000;
 /**
- * For how long a process keeps reporting a key to the store after a call has given up waiting for that key, or has lost its lock. The time
- * is short, because the reports keep a connection open, and so delay the exit of a finished script.
+ * For how long a process keeps writing a key's notice after a call has given up waiting for that key, or has
+ * lost its lock. The time is short, because the notices keep a connection open, and so delay the exit of a
+ * finished script.
  */
 const MAX_ENDED_MS = 15_000;
 /**
- * Limits the status reports that a process writes to the store. It reports at most this many keys that its calls hold, plus at most this
- * many keys that its calls wait for.
+ * A process writes notices for at most this many keys that its calls hold, plus at most this many keys that
+ * its calls wait for.
  */
 export const MAX_NOTICES = 50;
-/** The maximum number of waiters, and of past calls, that a process lists in its report to the store about one key. */
+/** The maximum number of waiters, and of past calls, that one notice lists. */
 const MAX_CALLS = 5;
 
 /**
- * The name shown for the holder of a lock that calls wait for, if no process has written a report about that holder to the store. The
- * holder is new, or its process writes no reports.
+ * The name shown for the holder of a lock that calls wait for, if no process has written a notice about that
+ * holder. The holder is new, or its process writes no notices.
  */
 export const UNREPORTED_HOLDER = 'a call that its process has not reported';
 
 /**
- * Builds the reports (notices) that this process should now write to the store: one for each key of the strategy that has been held,
- * awaited or busy for seconds. Other processes read them, because they can't query this process.
+ * Builds the notices that this process should now write for the keys of one strategy.
  *
  * @param isListed - whether the store lists all held locks to readers anyway
  */
@@ -116,11 +116,11 @@ export function noticesOf(calls: LockTracker, strategy: string, isListed: boolea
 }
 
 /**
- * Parses the reports about slow locks (notices) that other processes have written to the store. Returns one `KeysAnswer` per process.
- * Reports in an unknown format are skipped.
+ * Parses the notices of other processes. Returns one `KeysAnswer` per process. Notices in an unknown format
+ * are skipped.
  *
- * @param others - the names of this application's other strategies, which may write their reports to the same table. Those reports are
- *   skipped, because each strategy's locks are listed separately.
+ * @param others - the names of this application's other strategies, which may write their notices to the same
+ *   table. Those notices are skipped, because each strategy's locks are listed separately.
  */
 export function parseNotices(
   posted: readonly PostedNotice[],
@@ -139,10 +139,7 @@ export function parseNotices(
   return [...byProcess.values()].map((all) => ({ ...all[0], keys: all.flatMap(({ keys }) => keys) }));
 }
 
-/**
- * Answers a query on behalf of another process that can't be queried directly. The data comes from the status reports (notices) that the
- * process has written to the store.
- */
+/** Answers a query on behalf of another process, from that process's notices. */
 export function responseFromNotices(
   { keys, ...process }: KeysAnswer,
   question: Question,
@@ -161,16 +158,17 @@ export function responseFromNotices(
     age: 0,
     failures: 0,
     keys: weights.slice(0, question.limit),
-    // A process reports only a limited number of keys to the store, and gives just a count for the rest. Those keys can't be matched
-    // against a search text without their names, so the count is used only if there is no search.
+    // A process gives just a count for the keys that its notices have no room for. Those keys can't be
+    // matched against a search text without their names, so the count is used only if there is no search.
     moreKeys: (question.search ?? '') === '' ? (process.unreportedHolds ?? 0) : 0,
     templates: [],
   };
 }
 
 /**
- * Builds the state of one lock from the reports that processes have written to the store. The CLI uses this for locks in a SQL database. If
- * several reports name a holder, the newest holder wins: the one with the highest fencing token, a number that grows with each holder.
+ * Builds the state of one lock from the processes' notices. The CLI uses this for locks in a SQL database. If
+ * several notices name a holder, the newest holder wins: the one with the highest fencing token, a number
+ * that grows with each holder.
  */
 export function lockStateFromNotices(posters: readonly KeysAnswer[], key: string): LockState {
   const reports = posters.flatMap(({ keys, pid, host }) => {

@@ -249,7 +249,7 @@ async function release(): Promise<void> {
 }
 
 /**
- * Switches the page to the view that the URL's hash names: the overview, a search or one lock.
+ * Switches the page to the view that the URL's hash names.
  *
  * @param delay - milliseconds until the new data is requested
  */

@@ -215,7 +215,6 @@ function lockRow(lane: LockRow): TemplateResult {
   </div>`;
 }
 
-/** Renders one row that sums up all keys of a key template, such as `stock:<id>`. */
 function templateRow(row: TemplateRow): TemplateResult {
   const { waiting, wait, held, turnedAway, leader } = row;
   const drawing =
@@ -239,7 +238,7 @@ function nameOf({ strategy, template }: Named): string {
   return `${strategy} ${template}`;
 }
 
-/** A link to the locks of a key template, such as `stock:<id>`. The part before the first placeholder is emphasized. */
+/** A link to the locks of a key template. The part before the first placeholder is emphasized. */
 function templateName({ strategy, template }: Named): TemplateResult {
   const start = template.indexOf('<');
   if (start === -1) return html`<a href=${lockAddress(template, strategy)}>${template}</a>`;

@@ -30,7 +30,7 @@ export interface PageView {
   readonly body: unknown;
 }
 
-/** The part of the page between the header and the footer: either the overview of all locks, or a single lock. */
+/** The part of the page between the header and the footer. */
 interface Content {
   readonly name?: string;
   readonly store?: StoreState;

@@ -9,7 +9,7 @@ export interface Route {
   readonly search: string;
 }
 
-/** Everything that the page shows is rendered from this state. */
+/** Everything that the page shows is rendered from this state. Its times are by the browser's clock. */
 export interface PageState {
   readonly route: Route;
   readonly overview?: Overview;
@@ -17,12 +17,11 @@ export interface PageState {
   readonly lockRows: readonly LockRow[];
   /** The details of the opened lock. It is 'gone' if the lock is free and the history has no call for it. */
   readonly lock?: LockDetails | 'gone';
-  /** When `overview` and `lock` were received, by the browser's clock. */
+  /** When `overview` and `lock` were received. */
   readonly overviewAt?: number;
   readonly lockAt?: number;
   /** Whether the visitor has opened or left a lock's page since the last response. */
   readonly hasNavigated?: boolean;
-  /** The current time, by the browser's clock. */
   readonly now: number;
   readonly isPaused: boolean;
   /** Why the page can't get newer data. */
@@ -32,7 +31,7 @@ export interface PageState {
   readonly rowOrder?: RowOrder;
   /** The result of the visitor's last action. */
   readonly notice?: string;
-  /** When `notice` disappears, by the browser's clock. */
+  /** When `notice` disappears. */
   readonly noticeUntil?: number;
   /** Whether the dialog that confirms a release is open. */
   readonly isReleasing: boolean;

@@ -26,8 +26,8 @@ export interface Overview {
   /** Whether a stuck lock may have been missed. `limitation` says why. */
   readonly isPartial?: boolean;
   /**
-   * How much this server can see of the locks of other servers. Absent if it sees all of them. If the application has several strategies,
-   * this describes the strategy that sees the least.
+   * Absent if this server sees all locks of other servers. If the application has several strategies, this
+   * describes the strategy that sees the least.
    */
   readonly coverage?: Coverage;
   /** The name of a store that doesn't respond. */
@@ -141,9 +141,9 @@ export interface Hold extends Span {
 
 /** How much a lock was used in the last fifteen minutes, in 90 steps of ten seconds, the oldest first. */
 export interface Activity {
-  /** How many locks were taken in each ten-second interval. */
+  /** How many locks were taken in each step. */
   readonly taken: readonly number[];
-  /** How many calls were waiting at the same time in each ten-second interval, on average and rounded up. */
+  /** How many calls were waiting at the same time in each step, on average and rounded up. */
   readonly waited: readonly number[];
 }
 
@@ -234,7 +234,7 @@ export interface LockDetails {
   /** The waiters in the order of the queue, at most 100. */
   readonly queue: readonly ListedWaiter[];
   readonly moreQueued: number;
-  /** Other keys of the same key template, such as `stock:<id>`, for comparison. */
+  /** Other keys of the same key template, for comparison. */
   readonly siblings: readonly Sibling[];
   /** Whether the dashboard may release the lock. */
   readonly mayRelease: boolean;

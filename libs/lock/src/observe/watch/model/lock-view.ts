@@ -1,6 +1,10 @@
 /**
- * Builds the view of one lock for the dashboard and the CLI. Each process reports its own holders and waiters, and the store reports the
- * order of the queue and any holders whose process has died. This file merges those reports.
+ * Builds the view of one lock for the dashboard and the CLI. Each process reports its own holders and
+ * waiters, and the store reports the order of the queue and any holders whose process has died. This file
+ * merges those reports.
+ *
+ * With some strategies, each process writes its reports to the store. Such a report is a **notice**. It stays
+ * in the store for a few seconds after its calls have ended.
  */
 import { isLeaderReport } from '../../../core/call/call-spec.js';
 import { STEP, STEPS, increase } from '../../../core/diagnostics/call-history.js';
@@ -13,8 +17,8 @@ import { holdTimeOf } from './hold-time.js';
 import { groupsOf } from './waiter-groups.js';
 
 /**
- * The full state of one lock, merged from the reports of all processes and the store. The browser gets only the fields of `LockRow`. The
- * server uses the other fields to detect trouble.
+ * The full state of one lock. The browser gets only the fields of `LockRow`. The server uses the other fields
+ * to detect trouble.
  */
 export interface LockView extends LockRow {
   /** All reported past periods in which the lock was held. Unlike `holds`, this list is filled even if there are too many to draw. */
@@ -33,9 +37,7 @@ export interface LockView extends LockRow {
    * holder on another server hangs. Set only if the servers can't query each other, as with `typeormLock()`.
    */
   readonly refusedFor?: number;
-  /**
-   * For how many milliseconds this kind of lock is normally held. A much longer time counts as stuck: see {@link TemplateStats.normalHold}.
-   */
+  /** See {@link TemplateStats.normalHold}. */
   readonly normalHold?: number;
   /** Whether the calls for this lock are waiting for a database connection, and not for a holder. */
   readonly isStarved?: boolean;
@@ -53,7 +55,7 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   readonly strategy: string;
   readonly runs: readonly Hold[];
   readonly lastSuccess?: Hold;
-  /** If this key is used for a leader election (`LockService.lead`): the name of the server that is the leader now. */
+  /** If this key is used for a leader election: the name of the server that is the leader now. */
   readonly leader?: string;
   /** The 99th percentiles of the template's waiting and holding times, in milliseconds. */
   readonly usualWait?: number;
@@ -61,11 +63,12 @@ export interface TemplateStats extends Omit<TemplateSummary, 'waits' | 'holds' |
   /** The median of the holding times. Absent if too few calls have finished to call a time usual. */
   readonly medianHold?: number;
   /**
-   * For how many milliseconds a lock of this key template, such as `stock:<id>`, is normally held. A holder that takes much longer counts
-   * as stuck.
+   * For how many milliseconds a lock of this key template is normally held. A holder that takes much longer
+   * counts as stuck.
    *
-   * This is the 99th percentile of the holding times. The longest time is dropped first, so that with few samples one slow call can't
-   * become the norm and hide the next hang. For a job nothing is dropped, because a job has few runs.
+   * This is the 99th percentile of the holding times. The longest time is dropped first, so that with few
+   * samples one slow call can't become the norm and hide the next hang. For a job nothing is dropped, because
+   * a job has few runs.
    */
   readonly normalHold?: number;
 }
@@ -107,7 +110,6 @@ export const MAX_HOLDS = 200;
 /** The placeholder for a process that the store has no name for. */
 const UNNAMED: ListedProcess = { host: '', pid: 0, answers: true };
 
-/** Merges the processes' reports about one key with the store's report, which has the order of the queue and the holders that have died. */
 export function buildLockView(given: LockViewParts): LockView {
   const parts = withoutEndedWaits(given);
   const { key, strategy, processes, templates } = parts;
@@ -198,8 +200,8 @@ function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readon
 }
 
 /**
- * Whether this lock is used for a leader election (`LockService.lead`), and so is held for a long time on purpose. If the holder is
- * unknown, this checks whether the waiting calls are waiting to become the leader.
+ * Computes {@link LockView.isLed}. If the holder is unknown, this checks whether the waiting calls are
+ * waiting to become the leader.
  */
 function isLed(holders: readonly ListedHolder[], queue: readonly ListedWaiter[]): boolean {
   const isUnknown = holders.some(({ process }) => process.isAsked === false || process.pid === 0);
@@ -245,9 +247,8 @@ function formerHolderOf({ processes, reports }: LockViewParts): LockRow['formerH
 }
 
 /**
- * Removes outdated waiters from a lock's data. With some strategies, each process writes status reports (notices) to the store, and a
- * report stays there for a few seconds after its calls have ended. If the store itself says that the lock has no holder and no waiter, the
- * waiters in those reports are gone.
+ * Removes outdated waiters from a lock's data. If the store itself says that the lock has no holder and no
+ * waiter, the waiters in the notices are gone.
  */
 function withoutEndedWaits(parts: LockViewParts): LockViewParts {
   const { storeListsLocks, storeState } = parts;
@@ -272,8 +273,8 @@ function holdersOf({
   );
   const reportedHolders = [...reports].flatMap(([name, report]) =>
     report.holders
-      // Keeps only the calls that still hold the lock. A report with `isNotice` was written to the store some seconds ago, so its holder
-      // may have finished since. Such a holder is dropped if the store says that the lock is free. It is also dropped if another holder has
+      // Keeps only the calls that still hold the lock. The holder in a notice may have finished by now. Such
+      // a holder is dropped if the store says that the lock is free. It is also dropped if another holder has
       // a higher fencing token (`token`), and so got the lock later.
       .filter(
         ({ isLost, token }) =>

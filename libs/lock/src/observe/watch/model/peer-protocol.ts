@@ -2,12 +2,13 @@ import type { RunEnding } from '../../../core/diagnostics/call-history.js';
 import type { LockHolder } from '../../../contracts/lock-strategy.js';
 
 /*
- * The JSON messages with which one process queries the others about their locks. It first asks which keys matter (`SummaryQuestion`), and
- * then asks for the details of those keys (`KeysQuestion`). All times are ages: milliseconds before the response, by the clock of the
- * responding process.
+ * The JSON messages with which one process queries the others about their locks. It first asks which keys
+ * matter (`SummaryQuestion`), and then asks for the details of those keys (`KeysQuestion`). All times are
+ * ages: milliseconds before the response, by the clock of the responding process.
  *
- * Processes with different versions of the library query each other, and some strategies write a `KeysAnswer` to the store. So a new field
- * must be optional, and an existing field must keep its meaning.
+ * Processes with different versions of the library query each other, and some strategies write a `KeysAnswer`
+ * to the store, as a **notice** that other processes read later. So a new field must be optional, and an
+ * existing field must keep its meaning.
  */
 
 export type Question = SummaryQuestion | KeysQuestion;
@@ -31,8 +32,8 @@ export interface SummaryQuestion {
    */
   readonly knowsHolders?: boolean;
   /**
-   * How many of the locks that it has held for over 30 seconds the process should report, the oldest first, whether or not calls wait for
-   * them.
+   * How many of its long holds ({@link LongHold}) the process should report, the oldest first, whether or not
+   * calls wait for them.
    */
   readonly oldest?: number;
 }
@@ -74,14 +75,14 @@ export interface Summary extends Answer {
    */
   readonly hasDroppedKeys?: boolean;
   /**
-   * The locks that the process has held for over 30 seconds, the oldest first. Sent only if the request asks for them, with
+   * The process's long holds, the oldest first. Sent only if the request asks for them, with
    * `SummaryQuestion.oldest`.
    */
   readonly longHolds?: readonly LongHold[];
   readonly moreLongHolds?: number;
   /**
-   * The names of further keys that the process has held for over 30 seconds, the oldest first. These keys didn't fit into `longHolds`.
-   * Their names let the receiver count a key only once, even if several processes hold it.
+   * The keys of the long holds that didn't fit into `longHolds`, the oldest first. These keys let the
+   * receiver count a key only once, even if several processes hold it.
    */
   readonly moreLongKeys?: readonly string[];
   readonly templates: readonly TemplateSummary[];
@@ -109,8 +110,8 @@ export interface TemplateSummary {
   /** For how long this process has been the leader (`LockService.lead`). */
   readonly leads?: number;
   /**
-   * How much the locks of this key template, such as `stock:<id>`, were used in each ten seconds of the last 15 minutes. This field and
-   * `runs` are filled only if the request asks for `troubled` keys, as the dashboard's overview does.
+   * How much the locks of this key template, such as `stock:<id>`, were used. This field and `runs` are
+   * filled only if the request asks for `troubled` keys, as the dashboard's overview does.
    */
   readonly steps: Steps;
   /**
@@ -137,7 +138,7 @@ export interface TemplateSummary {
 /** The activity of fifteen minutes in steps of ten seconds, the oldest first. A list that has only zeros, as most do, is sent empty. */
 export interface Steps {
   readonly taken: readonly number[];
-  /** How many calls were waiting at the same time in each ten-second interval, on average. */
+  /** How many calls were waiting at the same time in each step, on average. */
   readonly waited: readonly number[];
   readonly turnedAway: readonly number[];
 }
@@ -164,25 +165,25 @@ export interface AgedCall {
 export interface KeysAnswer extends Answer {
   readonly keys: readonly KeyReport[];
   /**
-   * The name of the strategy that the keys belong to. Set only if the process writes this object to the store, for others to read later. A
-   * direct response to a query doesn't need it.
+   * The name of the strategy that the keys belong to. Set only in a notice, because a direct response to a
+   * query doesn't need it.
    */
   readonly strategy?: string;
   /**
-   * How many keys the process has held for seconds, but has not reported to the store. A process may write only a limited number of
-   * reports. Absent if the store can list all locks by itself. Also absent in a direct response to another process.
+   * How many keys the process has held for seconds, but has left out of its notices. A process may write only
+   * a limited number of notices. Set only in a notice, and only if the store can't list all locks by itself.
    */
   readonly unreportedHolds?: number;
   /**
-   * True if the process has left some keys out of its reports to the store, although calls are waiting for those keys. The number of such
-   * reports is limited. Absent in a direct response to a query.
+   * True if the process has left some keys out of its notices, although calls are waiting for those keys. Set
+   * only in a notice.
    */
   readonly hasDroppedKeys?: boolean;
 }
 
 /**
- * Describes a connection pool that slow locked calls use up: `holders` is the number of those calls, and `calls` the number of other calls
- * that got no connection.
+ * Describes a process's database connection pool that slow locked calls use up: `holders` is the number of
+ * those calls, and `calls` the number of other calls that got no connection.
  */
 export interface StarvationCounts {
   readonly holders: number;
@@ -209,12 +210,12 @@ export interface KeyReport {
   /** Whether `past` goes back 15 minutes. */
   readonly isComplete: boolean;
   /**
-   * How much the key was used in each ten seconds of the last 15 minutes. Present only if calls have waited for the key, or if its key
-   * template has no placeholders.
+   * How much the key was used. Present only if calls have waited for the key, or if its key template has no
+   * placeholders.
    */
   readonly steps?: Steps;
   readonly turnedAway: readonly AgedCall[];
-  /** The remembered calls that didn't fit into `turnedAway`. Set only if the process writes this report to the store. */
+  /** The remembered calls that didn't fit into `turnedAway`. Set only in a notice. */
   readonly moreTurnedAway?: readonly MethodCount[];
   /** For how many milliseconds all attempts of the process to get the key have found it busy. */
   readonly refusedFor?: number;
@@ -229,22 +230,23 @@ export interface KeyReport {
    * it.
    */
   readonly isForced?: boolean;
-  /** Set if slow locked calls use up this process's database connection pool, and the holder of this key is one of those calls. */
+  /** Set if the holder of this key is one of the slow calls that use up the connection pool. */
   readonly starves?: StarvationCounts;
   /**
-   * Set if slow locked calls use up this process's database connection pool, and the first call that waits for this key is one of them. A
+   * Set if the first call that waits for this key is one of the slow calls that use up the connection pool. A
    * call that waits inside the database occupies a connection too.
    */
   readonly waiterStarves?: StarvationCounts;
   /** Whether the key's calls wait for a connection, because slow calls of other keys use up the pool. */
   readonly isStarved?: boolean;
   /**
-   * For how many milliseconds such a lock is normally held (see `TemplateStats.normalHold`). Set only if the process writes this report to
-   * the store. The process that reads it there needs the value to tell whether the lock is stuck, and may have no statistics of its own.
+   * For how many milliseconds such a lock is normally held (see `TemplateStats.normalHold`). Set only in a
+   * notice. The process that reads the notice needs the value to tell whether the lock is stuck, and may have
+   * no statistics of its own.
    */
   readonly normalHold?: number;
   /**
-   * True if this report was read from the store, where its process wrote it some seconds ago, so it may be outdated. The reading process
+   * True if this report is from a notice, which is some seconds old and may be outdated. The reading process
    * sets this field.
    */
   readonly isNotice?: boolean;

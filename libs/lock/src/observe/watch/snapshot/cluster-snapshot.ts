@@ -1,6 +1,9 @@
 /**
- * Collects what all processes and the store know about the locks of one strategy. The dashboard, the CLI and `LockService.list()` are all
- * built on such a cluster snapshot. A snapshot also says what it may have missed, so that they don't wrongly say "Nothing is stuck".
+ * Collects what all processes and the store know about the locks of one strategy. The dashboard, the CLI and
+ * `LockService.list()` are all built on such a cluster snapshot. A snapshot also says what it may have
+ * missed, so that they don't wrongly say "Nothing is stuck".
+ *
+ * A **long hold** is a lock that has been held for over 30 seconds.
  *
  * A snapshot is taken in three steps:
  *
@@ -34,7 +37,6 @@ import { gapsOf, type SnapshotGaps } from './snapshot-gaps.js';
 import { templatesOf } from './template-stats.js';
 import { ViewLoader, type Survey } from './view-loader.js';
 
-/** What all processes report about the locks of one strategy. */
 export interface ClusterSnapshot extends SnapshotGaps {
   readonly strategy: string;
   readonly store: StoreState;
@@ -58,7 +60,7 @@ export interface ClusterSnapshot extends SnapshotGaps {
    */
   readonly views: ReadonlyMap<string, LockView>;
   /**
-   * Further locks, not in `views`, that have been held for over 30 seconds, the oldest first. These items have only the holders, and no
+   * The long holds that are not in `views`, the oldest first. These items have only the holders, and no
    * waiters or history.
    */
   readonly longHolds: readonly LockView[];
@@ -71,7 +73,7 @@ export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
    * for `stock:7`.
    */
   readonly key?: string;
-  /** How many of the locks that have been held for over 30 seconds the snapshot lists in `longHolds`. */
+  /** How many long holds the snapshot lists in `longHolds`. */
   readonly oldest?: number;
   /** The maximum number of keys that are checked for trouble, in order to find the most serious cases. */
   readonly checked?: number;
@@ -82,9 +84,9 @@ export interface SnapshotRequest extends Omit<SummaryQuestion, 'about'> {
 }
 
 /**
- * Collects the current state of one strategy's locks from all processes and from the store. The processes are queried twice: first for the
- * keys that fit the request, and then for the details of those keys. If more than `limit` keys fit, a query for short reports in between
- * finds those with the most serious trouble.
+ * A snapshot queries the processes twice: first for the keys that fit the request, and then for the details
+ * of those keys. If more than `limit` keys fit, a query for short reports in between finds those with the
+ * most serious trouble.
  *
  * @param calls - the calls of this process. Undefined in the CLI, which only observes and has no locks.
  * @param cleared - the keys that the store has reported as not stuck to earlier snapshots of this strategy
@@ -143,8 +145,9 @@ async function askForKeys(
   { which, search, key, oldest = 0 }: SnapshotRequest,
 ): Promise<Survey> {
   const { name, strategy, isAlone, onlyInspects } = query;
-  // Asks the processes which locks they have held for long. If all processes can be queried, each reports its oldest locks that it has held
-  // for over 30 seconds. Twice as many are requested as will be shown, because some will be listed among the locks in trouble instead.
+  // Asks the processes which locks they have held for long. If all processes can be queried, each reports its
+  // oldest long holds. Twice as many are requested as will be shown, because some will be listed among the
+  // locks in trouble instead.
   const holds = isAlone ? { withHeld: true } : { oldest: key === undefined ? 2 * oldest : undefined };
   // The maximum number of keys that each process may list in its response. It is far more than the dashboard shows, to keep the totals
   // right. Beyond the maximum a process sends only a count, and adding up those counts could count a key twice.
@@ -169,7 +172,7 @@ async function askForKeys(
   };
 }
 
-/** Lists up to `limit` locks that have been held for over 30 seconds and are not in `views`, and counts the rest. */
+/** Lists up to `limit` long holds that are not in `views`, and counts the rest. */
 function otherLongHoldsOf(
   { name, strategy }: ClusterQuery,
   { summaries, processes, templates, longHeld }: Survey,
@@ -198,8 +201,8 @@ function otherLongHoldsOf(
 }
 
 /**
- * Collects the locks that the processes have held for over 30 seconds, and groups them by key, the oldest first. Reports in an unknown
- * format, as from another version of the library, are skipped.
+ * Groups the long holds of all processes by key, the oldest first. Reports in an unknown format, as from
+ * another version of the library, are skipped.
  */
 function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<string, readonly HoldOfProcess[]> {
   const all: HoldOfProcess[] = [];
@@ -215,8 +218,8 @@ function longHoldsOf(summaries: ReadonlyMap<string, Summary>): ReadonlyMap<strin
 type HoldOfProcess = readonly [process: string, hold: LongHold];
 
 /**
- * Converts a process's short note about a long-held lock to a full `KeyReport`, so that the lock can be shown like any other. The note has
- * only the current holder, so the history and the waiters stay empty.
+ * Converts a process's short note about a long hold to a full `KeyReport`, so that the lock can be shown like
+ * any other. The note has only the current holder, so the history and the waiters stay empty.
  */
 function reportOf([process, { key, template, holder }]: HoldOfProcess): readonly [string, KeyReport] {
   return [

@@ -20,10 +20,7 @@ type Inspect = (keys: readonly string[]) => Promise<readonly (LockState | undefi
  * the store shows that. The result stays valid until a holder could have had the lock long enough to count as stuck.
  */
 export class RecentlyFreeKeys {
-  /**
-   * For each key, the time until which it needs no new lookup in the store. Before that time, no call can have held the key long enough to
-   * be stuck.
-   */
+  /** For each key, the time until which it needs no new lookup in the store. */
   private readonly until = new Map<string, number>();
 
   /**
@@ -56,8 +53,8 @@ export class RecentlyFreeKeys {
 }
 
 /**
- * How many milliseconds must pass at least before this lock could be stuck. The store's response about the lock can be cached for that
- * long. Returns 0 if calls wait for the lock, because a long queue can be a problem right away.
+ * How many milliseconds must pass at least before this lock could be stuck. Returns 0 if calls wait for the
+ * lock, because a long queue can be a problem right away.
  */
 function timeUntilStuck(storeState: LockState | undefined): number {
   if (storeState === undefined || storeState.waiters.length > 0) return 0;

@@ -25,8 +25,8 @@ interface ProcessTemplateSummary extends TemplateSummary {
 }
 
 /**
- * Adds up the statistics of one key template, such as `stock:<id>`, from all processes in a single pass. Merging a hundred processes one by
- * one would take seconds.
+ * Adds up the statistics of one key template from all processes in a single pass. Merging a hundred processes
+ * one by one would take seconds.
  */
 function mergeTemplate(
   strategy: string,
