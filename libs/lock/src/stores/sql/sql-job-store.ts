@@ -16,8 +16,8 @@ import { SerialConnection, type Run } from './serial-connection.js';
 import { tableAdvice, type TableSettings } from './table-setup.js';
 
 /**
- * The longest time for which the connection for job records stays open while unused. An open dashboard polls more often than this, so it
- * keeps its connection.
+ * The longest time for which the connection stays open while unused. An open dashboard polls more often than
+ * this, so it keeps its connection.
  */
 const MAX_IDLE_MS = 5_000;
 
@@ -35,7 +35,7 @@ type Work<T> = (table: JobTable, run: Run) => Promise<T>;
 export class SqlJobStore implements JobStore {
   private readonly connection: SerialConnection;
   private readonly idle: IdleTimer;
-  /** The table of job records, once a statement has shown that it exists. It is reset when a statement finds the table missing. */
+  /** The table, once a statement has shown that it exists. It is reset when a statement finds it missing. */
   private table: JobTable | undefined;
   /** Why this process could not create the table, when it last tried. */
   private refusal: LockConfigurationError | undefined;
@@ -107,8 +107,6 @@ export class SqlJobStore implements JobStore {
   }
 
   /**
-   * Runs work on the table of job records, through the connection for job records.
-   *
    * @param whenMissing - runs in place of `work` if the table is missing and the option `createTable` is on
    */
   private async withTable<T>(work: Work<T>, whenMissing: Work<T>): Promise<T> {
