@@ -29,8 +29,8 @@ export class TransactionsOfCall implements CallTransactions {
    */
   private lockTransaction: Transaction | undefined;
   /**
-   * A placeholder `Transaction` without a connection. It is used if a custom strategy locks inside database transactions, which the library
-   * can't see. The placeholder tracks this call's nested locked calls until the commit. One placeholder serves all locks of the call.
+   * The stand-in that is used if a custom strategy locks inside database transactions, which the library
+   * can't see. It serves all locks of the call.
    */
   private standIn: Transaction | undefined;
   /**

@@ -1,7 +1,8 @@
 /**
- * Writes the fencing tokens of a call's locks into the lock table (the **fences**), before the method of a transactional call runs. The
- * database then rejects a holder that has lost its lock. TypeORM and all other clients share this code, and supply only a {@link
- * FenceWriter}. `sql/fence.ts` reads the responses.
+ * Writes the fencing tokens of a call's locks into the lock table, before the method of a transactional call
+ * runs. A **fence** is a row of that table with the token of a lock's latest holder. A fence lets the
+ * database reject a holder that has lost its lock. TypeORM and all other clients share this code, and supply
+ * only a {@link FenceWriter}. `sql/fence.ts` reads the responses.
  */
 import { confirmLease } from '../contracts/internal/lease-confirmation.js';
 import { addAdvice, LockError, LockUnavailableError } from '../contracts/lock-error.js';
@@ -15,10 +16,7 @@ import type { Transaction } from './state/transaction.js';
 const RETRY_ADVICE =
   'The store must confirm an old lock before each transactional method. This method has not run, so you can call it again: see docs/guides/long-work.md.';
 
-/**
- * What an ORM's adapter supplies, so that a transaction can write fences. A fence is a row of the lock table with the token of a lock's
- * latest holder. It lets the database reject a call that has lost its lock.
- */
+/** What an ORM's adapter supplies, so that a transaction can write fences. */
 export interface FenceWriter {
   readonly write: FenceTable['write'];
   /**
@@ -37,8 +35,8 @@ export interface FenceWriter {
 }
 
 /**
- * Writes the tokens of a call's locks into the lock table. The rows stay locked until the transaction ends, so a later holder waits for
- * that end.
+ * Writes a call's fences. The rows stay locked until the transaction ends, so a later holder waits for that
+ * end.
  *
  * @throws {StaleLockError} a later holder has written already.
  * @throws {LockLostError} a lock was lost meanwhile.
@@ -109,14 +107,14 @@ function withoutLasting(
 }
 
 /**
- * Asks the lock stores, such as Redis, whether the running call still holds these locks. Normally the lock table reveals a lost lock,
- * through the row of a later holder. But the table's cleanup may have deleted that row.
+ * Asks the lock stores, such as Redis, whether the running call still holds these locks. {@link writeFences}
+ * says when that is needed.
  *
- * Call this after the locks' tokens were written into the table, because from then on any later holder waits for this transaction.
+ * Call this after the fences were written, because from then on any later holder waits for this transaction.
  *
  * @throws {LockLostError} a lock has expired, although this process has not noticed.
- * @throws {LockUnavailableError} a store is down. The error comes at once, so that the application has time to write a fallback before it
- *   loses its locks or its transaction.
+ * @throws {LockUnavailableError} a store is down. The error comes at once, so that the application has time
+ *   to write a fallback before it loses its locks or its transaction.
  */
 async function confirmFences(fences: readonly TransactionFence[]): Promise<void> {
   const holds = callsAround().flatMap((call) => call.holds);
