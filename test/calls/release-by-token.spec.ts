@@ -244,7 +244,7 @@ describe('with redisLock()', () => {
     await operator.forceRelease(key);
     const { token, signal } = await one.acquire(key, LONG);
     const waiter = one.acquire(key, LONG);
-    proxy.slowDown(() => 300);
+    proxy.slowDown(300);
     signal.addEventListener('abort', () => proxy.cut());
     await operator.forceRelease(key, { token }).catch(() => undefined);
     const next = await waiter;

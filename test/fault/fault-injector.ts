@@ -1,5 +1,4 @@
 import { setTimeout as pause } from 'node:timers/promises';
-import { Random } from '../support/random';
 import type { Crew } from './crew';
 import { isProcessFault, type PlannedFault } from './fault-schedule';
 import { type FaultRecord, moment } from './history';
@@ -11,15 +10,11 @@ const DELAY = { min: 1, max: 60 };
 /** Makes the faults of a schedule happen, and records when they did. */
 export class FaultInjector {
   readonly records: FaultRecord[] = [];
-  private readonly random: Random;
 
   constructor(
     private readonly crew: Crew,
     private readonly subject: OpenSubject,
-    seed: number,
-  ) {
-    this.random = new Random(seed);
-  }
+  ) {}
 
   /** Resolves when all faults have ended, and killed processes run again. */
   async run(schedule: readonly PlannedFault[], onFault: (fault: PlannedFault) => void): Promise<void> {
@@ -62,9 +57,7 @@ export class FaultInjector {
         return resume();
       }
       case 'delay':
-        crew
-          .proxies(target)
-          .forEach((proxy) => proxy.slowDown(() => this.random.between(DELAY.min, DELAY.max)));
+        crew.proxies(target).forEach((proxy) => proxy.slowDown(DELAY));
         await pause(duration);
         return crew.proxies(target).forEach((proxy) => proxy.slowDown(undefined));
       case 'silence':

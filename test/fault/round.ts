@@ -104,7 +104,7 @@ async function runSchedule({
     );
     const stalls: FaultRecord[] = [];
     const unwatch = watchForStalls((from) => stalls.push({ kind: 'stall', from, until: moment() }));
-    const injector = new FaultInjector(crew, store, seed);
+    const injector = new FaultInjector(crew, store);
     try {
       const startedAt = performance.now();
       await injector.run(schedule, onFault);

@@ -105,7 +105,7 @@ const CLIENTS = allSetupsOn(true)
   .map(({ client }) => client);
 
 async function loseRedis(): Promise<void> {
-  proxy.target = { host: '127.0.0.1', port: await freePort() };
+  proxy.leadTo({ host: '127.0.0.1', port: await freePort() });
   proxy.cut();
 }
 
@@ -137,7 +137,7 @@ describe.each(Object.entries(AROUND))('in %s transaction', (_which, around) => {
     const ended = await around(async () => {
       await loseRedis();
       await expect(step()).rejects.toHaveProperty('code', 'LOCK_UNAVAILABLE');
-      proxy.target = redis;
+      proxy.leadTo(redis);
       await eventually('the step runs', async () => (await outcome(step())) === 'fine');
     });
     expect([ended, runs, await quantityOf(bench)]).toEqual(['fine', 1, 1]);
@@ -166,13 +166,13 @@ it('runs a step whose address leads to a replica for a moment', async () => {
   await start('TypeORM');
   const replica = await startRedis({ args: ['--replicaof', '127.0.0.1', String(await freePort())] });
   onQuestion = () => {
-    proxy.target = replica;
+    proxy.leadTo(replica);
     proxy.cut();
   };
   const { opened } = proxy;
   const ended = inLock(step);
   await eventually('it has left the replica twice', () => proxy.opened > opened + 2);
-  proxy.target = redis;
+  proxy.leadTo(redis);
   expect([await ended.finally(() => replica.stop()), runs]).toEqual(['fine', 1]);
 });
 

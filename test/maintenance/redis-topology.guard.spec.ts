@@ -54,7 +54,7 @@ it('stores the grant of a waiter on the former master', async () => {
 
   await former.ask('FAILOVER');
   await untilSays(former, /master_link_status:up/, 'INFO', 'replication');
-  front.target = next;
+  front.leadTo(next);
   // The former master refuses it, and it is sent again.
   await held.release().catch(() => undefined);
 
@@ -158,7 +158,7 @@ it('keeps its locks when all nodes of a Cluster get new addresses', async () => 
   const held = await lock.acquire(PATIENT);
 
   await Promise.all(servers.map(giveAddress));
-  seed.target = { host: '127.0.0.1', port: await freePort() };
+  seed.leadTo({ host: '127.0.0.1', port: await freePort() });
   const { opened } = seed;
   for (const proxy of former) {
     proxy.fallSilent();
@@ -171,7 +171,7 @@ it('keeps its locks when all nodes of a Cluster get new addresses', async () => 
       () => false,
     );
   await eventually('the seed was asked in vain', async () => !(await canExtend()) && seed.opened > opened);
-  seed.target = servers[0];
+  seed.leadTo(servers[0]);
 
   await eventually('the holder can extend', canExtend);
   await expect(lock.acquire({ ...PATIENT, key: 'stock:2' })).resolves.toBeDefined();

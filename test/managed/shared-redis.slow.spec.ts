@@ -20,18 +20,13 @@ describe.each([2, 3] as const)('redisLock() beside a cache, under RESP%i', (prot
   beforeEach(async () => {
     redis = await startRedis();
     proxy = await TcpProxy.open(redis);
-    one = await start(redisLock({ url: redis.url, options: { protocol } }));
+    one = await start(redisLock({ url: `redis://127.0.0.1:${proxy.port}`, options: { protocol } }));
     other = await start(redisLock({ url: redis.url }));
   });
   afterEach(async () => {
     await proxy.close();
     await redis.stop();
   });
-
-  /** Only for tests that disturb the network: the proxy pauses whenever this process does, and Redis then seems silent. */
-  async function connectThroughProxy(): Promise<void> {
-    one = await start(redisLock({ url: `redis://127.0.0.1:${proxy.port}`, options: { protocol } }));
-  }
 
   /** As a cache without a namespace does: it deletes all strings, and leaves the queues. */
   async function clearCache(): Promise<void> {
@@ -83,7 +78,6 @@ describe.each([2, 3] as const)('redisLock() beside a cache, under RESP%i', (prot
   });
 
   it('stays silent when a release or a renewal crosses a forced release', async () => {
-    await connectThroughProxy();
     for (let round = 0; round < 100; round += 1) {
       const lease = await one.acquire(LONG);
       proxy.fallSilent();
@@ -96,9 +90,8 @@ describe.each([2, 3] as const)('redisLock() beside a cache, under RESP%i', (prot
   });
 
   it('stays silent when a release is sent twice', async () => {
-    await connectThroughProxy();
     const lease = await one.acquire(LONG);
-    proxy.slowDown(() => 100);
+    proxy.slowDown(100);
     void lease.release().catch(() => undefined);
     await other.acquire(LONG);
     proxy.cut();

@@ -45,7 +45,7 @@ describe('a non-waiting call of quorumLock', () => {
   it('leaves nodes that have become replicas', async () => {
     const next = await Masters.start(2);
     for (const [index, server] of next.servers.entries()) {
-      proxies[index].target = server;
+      proxies[index].leadTo(server);
       await masters.servers[index].ask('REPLICAOF', server.host, String(server.port));
     }
     const result = await outcome(lock.acquire(lockRequest({ ttl: 600_000 })));

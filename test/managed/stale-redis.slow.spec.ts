@@ -5,7 +5,8 @@ import { eventually } from '../support/eventually';
 import { outcome, lockRequest } from '../support/masters';
 import { startRedisCluster } from '../support/servers/redis-cluster';
 import { type RedisServer, startRedis } from '../support/servers/redis-server';
-import { STALE_WAYS, TcpProxy } from '../support/tcp-proxy';
+import { TcpProxy } from '../support/tcp-proxy';
+import { STALE_WAYS } from '../support/tcp-relay';
 import { useStrategies } from './support';
 
 const { start } = useStrategies();
@@ -103,7 +104,8 @@ describe('a non-waiting call of redisLock', () => {
   it('follows a fail-over, also with a client of the application', async () => {
     const client = new Redis(urlOf(proxy), { lazyConnect: true });
     const locks = [lock, await start(redisLock({ client }))];
-    const next = (proxy.target = await failOver(server));
+    const next = await failOver(server);
+    proxy.leadTo(next);
     for (const each of locks)
       expect(await outcome(each.acquire(lockRequest({ ttl: 60_000 })))).toBe('granted');
     await next.stop();
@@ -112,7 +114,7 @@ describe('a non-waiting call of redisLock', () => {
   it('fails while the address leads to a replica, and not after it has moved', async () => {
     const next = await failOver(server);
     await expect(lock.acquire(lockRequest())).rejects.toThrow('is a replica');
-    proxy.target = next;
+    proxy.leadTo(next);
     expect(await outcome(lock.acquire(lockRequest()))).toBe('granted');
     await next.stop();
   });
@@ -122,7 +124,8 @@ describe('a non-waiting call of redisLock', () => {
     await server.ask('CONFIG', 'SET', 'maxmemory', '1gb', 'maxmemory-policy', 'allkeys-lru');
     await lock.close?.();
     await start(redisLock({ url: urlOf(proxy), eviction: 'accept' }));
-    const next = (proxy.target = await failOver(server));
+    const next = await failOver(server);
+    proxy.leadTo(next);
     await eventually('it has moved', async () =>
       (await next.ask('CLIENT', 'LIST')).includes('name=nestjs-distributed-lock'),
     );

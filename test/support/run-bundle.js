@@ -1,6 +1,7 @@
 const { existsSync, readFileSync, renameSync, writeFileSync } = require('node:fs');
 const { enableCompileCache } = require('node:module');
 const { Script } = require('node:vm');
+const { threadId } = require('node:worker_threads');
 
 const DIGEST_LENGTH = 64;
 
@@ -20,7 +21,7 @@ module.exports = (main, load) => {
   const script = new Script(source, { filename: bundle, cachedData });
   script.runInThisContext()(main.exports, load, main, main.filename, main.path);
   if (cachedData !== undefined && !script.cachedDataRejected) return;
-  const draft = `${cache}.${process.pid}`;
+  const draft = `${cache}.${process.pid}.${threadId}`;
   writeFileSync(draft, Buffer.concat([script.createCachedData(), digest]));
   renameSync(draft, cache);
 };

@@ -1,220 +1,92 @@
 import { once } from 'node:events';
-import { type AddressInfo, connect, createServer, type Server, type Socket } from 'node:net';
+import { join } from 'node:path';
+import { Worker } from 'node:worker_threads';
+import { compiledWorker } from './compiled-worker';
+import type { Command, ThreadData } from './tcp-proxy.worker';
+import type { Delay, StaleWay, Target } from './tcp-relay';
 
-/** Milliseconds by which the next chunk is delayed. */
-export type Delay = () => number;
+/** It only ends the wait for a thread that has crashed. */
+const MAX_COMMAND_MS = 60_000;
 
 /**
- * How a connection is dead before its client knows.
- * - `closed`: both sides get a FIN.
- * - `reset`: the server's side is closed, and the client's next write gets an RST.
- * - `silent`: the server's side is closed, and the client's writes vanish.
- * - `reset after delivery`, `silent after delivery`: the same, but the server gets the writes, and its side stays open.
+ * A `TcpRelay` in a thread of its own, so that data flows on while the test's event loop is blocked. Otherwise
+ * every pause of a test would look like a silent server. `TcpRelay` explains the methods.
+ *
+ * Each method blocks until it has taken effect. Data that a client has sent before may have passed already, even
+ * in the same tick, so disturb the network first, and then send.
  */
-export const STALE_WAYS = [
-  'closed',
-  'reset',
-  'silent',
-  'reset after delivery',
-  'silent after delivery',
-] as const;
-
-export type StaleWay = (typeof STALE_WAYS)[number];
-
-interface Target {
-  readonly host: string;
-  readonly port: number;
-  /** The address from which the proxy connects. */
-  readonly localAddress?: string;
-}
-
-/** A proxy for any protocol over TCP. It can delay data, be silent, and break connections, as a network can. */
 export class TcpProxy {
-  /** The number of connections that clients have opened. */
-  opened = 0;
-  private readonly server: Server;
-  private readonly pairs = new Set<Pair>();
-  private delay: Delay | undefined;
-  private silent = false;
+  private closing: Promise<unknown> | undefined;
 
   static async open(target: Target): Promise<TcpProxy> {
-    const proxy = new TcpProxy(target);
-    proxy.server.listen(0, '127.0.0.1');
-    await once(proxy.server, 'listening');
-    return proxy;
+    const data: ThreadData = { target: addressOf(target), done: sharedNumber(), opened: sharedNumber() };
+    const file = compiledWorker(join(__dirname, 'tcp-proxy.worker.ts'));
+    const thread = new Worker(file, { workerData: data, execArgv: [] });
+    const [port] = (await once(thread, 'message')) as [number];
+    return new TcpProxy(port, thread, data);
   }
 
-  /** @param target - where new connections lead */
-  private constructor(public target: Target) {
-    this.server = createServer((near) => {
-      this.opened += 1;
-      const { host, port, localAddress } = this.target;
-      const pair = new Pair(near, connect({ host, port, localAddress }), () => this.pairs.delete(pair));
-      pair.slowDown(this.delay);
-      if (this.silent) pair.fallSilent();
-      this.pairs.add(pair);
-    });
+  private constructor(
+    readonly port: number,
+    private readonly thread: Worker,
+    private readonly data: ThreadData,
+  ) {}
+
+  /** The number of connections that clients have opened. */
+  get opened(): number {
+    return Atomics.load(this.data.opened, 0);
   }
 
-  get port(): number {
-    return (this.server.address() as AddressInfo).port;
+  leadTo(target: Target): void {
+    this.run('leadTo', addressOf(target));
   }
 
-  /** Delays each chunk, in both directions and in order. `undefined` ends that. */
   slowDown(delay: Delay | undefined): void {
-    this.delay = delay;
-    for (const pair of this.pairs) pair.slowDown(delay);
+    this.run('slowDown', delay);
   }
 
-  /** Holds all data back, without an error. New connections are accepted, and are silent, too. */
   fallSilent(): void {
-    this.silent = true;
-    for (const pair of this.pairs) pair.fallSilent();
+    this.run('fallSilent');
   }
 
-  /** Holds back the data of the connection that was opened last. */
   silenceNewest(): void {
-    [...this.pairs].at(-1)?.fallSilent();
+    this.run('silenceNewest');
   }
 
-  /** Delivers all data that it held back. */
   speakAgain(): void {
-    this.silent = false;
-    for (const pair of this.pairs) pair.speakAgain();
+    this.run('speakAgain');
   }
 
-  /** Breaks every connection for both sides. Data on its way is lost. */
   cut(): void {
-    for (const pair of this.pairs) pair.cut();
+    this.run('cut');
   }
 
-  /** Kills the open connections. New ones work. */
   makeStale(way: StaleWay): void {
-    for (const pair of this.pairs) pair.makeStale(way);
+    this.run('makeStale', way);
   }
 
   async close(): Promise<void> {
-    this.server.close();
-    this.cut();
-    await once(this.server, 'close');
+    this.run('close');
+    await (this.closing ??= this.thread.terminate());
+  }
+
+  private run(...command: Command): void {
+    if (this.closing !== undefined) return;
+    const { done } = this.data;
+    const before = Atomics.load(done, 0);
+    this.thread.postMessage(command);
+    // The notification of the previous command can still be on its way, and wake this thread early.
+    while (Atomics.load(done, 0) === before)
+      if (Atomics.wait(done, 0, before, MAX_COMMAND_MS) === 'timed-out')
+        throw new Error(`The proxy's thread did not respond to ${command[0]}().`);
   }
 }
 
-/** A connection of a process, with its connection to the server. */
-class Pair {
-  private readonly ways: readonly Way[];
-  private ends = 0;
-
-  constructor(
-    private readonly near: Socket,
-    private readonly far: Socket,
-    private readonly onEnd: () => void,
-  ) {
-    const [there, back] = [new Way(near, far), new Way(far, near)];
-    this.ways = [there, back];
-    near.on('close', () => this.ended(back, there));
-    far.on('close', () => this.ended(there, back));
-    for (const socket of [near, far]) {
-      socket.setNoDelay(true);
-      socket.on('error', () => socket.destroy());
-    }
-  }
-
-  slowDown(delay: Delay | undefined): void {
-    for (const way of this.ways) way.delay = delay;
-  }
-
-  fallSilent(): void {
-    for (const way of this.ways) way.hold();
-  }
-
-  speakAgain(): void {
-    for (const way of this.ways) way.flow();
-  }
-
-  cut(): void {
-    for (const way of this.ways) way.stop();
-    this.near.destroy();
-    this.far.destroy();
-  }
-
-  makeStale(way: StaleWay): void {
-    if (way === 'closed') return this.cut();
-    const { near, far } = this;
-    const isDelivered = way.endsWith('delivery');
-    for (const each of this.ways) each.stop();
-    if (isDelivered) near.on('data', (chunk: Buffer) => far.write(chunk));
-    else far.destroy();
-    if (way.startsWith('reset')) (isDelivered ? far : near).once('data', () => near.resetAndDestroy());
-  }
-
-  /** One side has ended. Its data still arrives, even if it is late. */
-  private ended(toIt: Way, fromIt: Way): void {
-    toIt.stop();
-    fromIt.take('end');
-    this.ends += 1;
-    if (this.ends === 2) this.onEnd();
-  }
+function sharedNumber(): Int32Array {
+  return new Int32Array(new SharedArrayBuffer(Int32Array.BYTES_PER_ELEMENT));
 }
 
-/** One direction of a connection. */
-class Way {
-  delay: Delay | undefined;
-  private readonly waiting: (Buffer | 'end')[] = [];
-  private held = false;
-  private stopped = false;
-  private timer: NodeJS.Timeout | undefined;
-
-  constructor(
-    from: Socket,
-    private readonly to: Socket,
-  ) {
-    from.on('data', (chunk: Buffer) => this.take(chunk));
-    from.on('end', () => this.take('end'));
-  }
-
-  hold(): void {
-    this.held = true;
-    clearTimeout(this.timer);
-    this.timer = undefined;
-  }
-
-  flow(): void {
-    this.held = false;
-    this.pass();
-  }
-
-  stop(): void {
-    this.stopped = true;
-    this.hold();
-    this.waiting.length = 0;
-  }
-
-  take(chunk: Buffer | 'end'): void {
-    if (this.stopped) return;
-    if (this.waiting.length === 0 && this.delay === undefined && !this.held) return this.send(chunk);
-    this.waiting.push(chunk);
-    this.pass();
-  }
-
-  /** Delivers the chunks in order, as TCP does. */
-  private pass(): void {
-    if (this.held || this.timer !== undefined || this.waiting.length === 0) return;
-    const { delay } = this;
-    if (delay === undefined) {
-      for (const chunk of this.waiting.splice(0)) this.send(chunk);
-      return;
-    }
-    this.timer = setTimeout(() => {
-      this.timer = undefined;
-      for (const chunk of this.waiting.splice(0)) this.send(chunk);
-      this.pass();
-    }, delay());
-  }
-
-  private send(chunk: Buffer | 'end'): void {
-    if (this.to.destroyed) return;
-    if (chunk === 'end') this.to.destroySoon();
-    else this.to.write(chunk);
-  }
+/** Tests pass whole servers, whose methods can't be sent to a thread. */
+function addressOf({ host, port, localAddress }: Target): Target {
+  return { host, port, localAddress };
 }

@@ -2,7 +2,7 @@ import { startMariadb } from '../../../test/support/servers/mariadb-server';
 import { startMysql } from '../../../test/support/servers/mysql-server';
 import { startPostgres } from '../../../test/support/servers/postgres-server';
 import { provideServer } from '../../../test/support/servers/provide-servers';
-import { TcpProxy } from '../../../test/support/tcp-proxy';
+import { TcpRelay } from '../../../test/support/tcp-relay';
 import { isWanted, type Benchmark, type Report, type Settings, type Target } from '../benchmark';
 import { medianRatio } from '../measuring/statistics';
 import { digits, times } from '../report/tables';
@@ -102,8 +102,8 @@ async function play(
   part: number,
   settings: Settings,
 ): Promise<void> {
-  const proxy = await TcpProxy.open(server);
-  proxy.slowDown(() => settings.delay);
+  const proxy = await TcpRelay.open(server);
+  proxy.slowDown(settings.delay);
   try {
     for (const hasNetwork of [false, true]) {
       const url = Object.assign(new URL(server.url), { port: (hasNetwork ? proxy : server).port }).href;

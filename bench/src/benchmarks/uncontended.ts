@@ -1,4 +1,4 @@
-import { TcpProxy } from '../../../test/support/tcp-proxy';
+import { TcpRelay } from '../../../test/support/tcp-relay';
 import { isWanted, type Benchmark, type Report, type Settings, type Target } from '../benchmark';
 import { REDIS_ENTRIES, type Entry } from '../contestants/index';
 import { median, medianRatio } from '../measuring/statistics';
@@ -37,8 +37,8 @@ interface Standing {
 
 async function run(settings: Settings): Promise<Report> {
   const redis = await settings.startRedis();
-  const network = await TcpProxy.open(redis);
-  network.slowDown(() => DELAY);
+  const network = await TcpRelay.open(redis);
+  network.slowDown(DELAY);
   const standings: Standing[] = REDIS_ENTRIES.filter(
     ({ name, kind }) => kind === 'floor' || isWanted(settings, name),
   ).map((entry) => ({

@@ -660,7 +660,7 @@ describe('the lock in Redis', () => {
       const proxy = await TcpProxy.open(server);
       const strategy = await connected({ url: `redis://127.0.0.1:${proxy.port}` });
       await (await strategy.acquire(request({ key: 'other' }))).release();
-      proxy.slowDown(() => 20);
+      proxy.slowDown(20);
       const call = outcome(strategy.acquire(request({ waitTime: 0 })));
       const until = performance.now() + 1_200;
       while (performance.now() < until);

@@ -110,7 +110,7 @@ describe('redisLock in trouble', () => {
     );
     if (!/DENIED|ECONNRESET|EPIPE/.test(String(answer)))
       notRun('no loopback address counts as a remote one here');
-    proxy.target = remote;
+    proxy.leadTo(remote);
     const lock = await locks.connected();
     const error = await lock.acquire(request({ waitTime: 100 })).catch(String);
     expect(error).toMatch(/a password to leave protected mode|Give Redis a password/);
@@ -159,6 +159,12 @@ describe('redisLock in trouble', () => {
   });
 
   describe('after a blocked event loop', () => {
+    /** Redis hears of the calls only after the block, as if their commands had not left the process. */
+    function blockAndSpeak(milliseconds: number): void {
+      block(milliseconds);
+      proxy.speakAgain();
+    }
+
     it.each([
       ["in the call's turn", 100, () => undefined],
       ['in the next turn', 100, () => new Promise(setImmediate)],
@@ -166,31 +172,34 @@ describe('redisLock in trouble', () => {
     ])('lets Redis answer, if the block came %s', async (_, waitTime, pause) => {
       const [lock, other] = [await locks.connected(), await locks.connected()];
       await other.acquire(request({ key: 'held', ttl }));
-      proxy.slowDown(() => 5);
+      proxy.slowDown(5);
+      proxy.fallSilent();
       // The block outlasts half of the lease, so the grant needs a renewal.
       const calls = ['held', 'free'].map((key) =>
         outcome(lock.acquire(request({ key, waitTime, ttl: 3_000 }))),
       );
       await pause();
-      block(1_800);
+      blockAndSpeak(1_800);
       expect(await Promise.all(calls)).toEqual(['LOCK_BUSY', 'granted']);
     });
 
     it('lets Redis answer, if the block ends just before the wait does', async () => {
       const lock = await locks.connected();
       await lock.acquire(request({ key: 'warm', ttl }));
-      proxy.slowDown(() => 100);
+      proxy.slowDown(100);
+      proxy.fallSilent();
       const call = outcome(lock.acquire(request({ waitTime: 1_020, ttl })));
-      block(1_000);
+      blockAndSpeak(1_000);
       expect(await call).toBe('granted');
     });
 
     it('keeps the connection whose command had not left yet', async () => {
       const lease = await (await locks.connected()).acquire(request({ ttl }));
-      proxy.slowDown(() => 5);
+      proxy.slowDown(5);
+      proxy.fallSilent();
       const extended = lease.extend(2 * ttl);
       await Promise.resolve();
-      block(2_100);
+      blockAndSpeak(2_100);
       await expect(extended).resolves.toBeUndefined();
     });
 

@@ -38,7 +38,7 @@ describeOnDatabases('a query that takes long under typeormLock', (bench, isPostg
   it('keeps the lock for three times its ttl', async () => {
     const dataSource = await openThroughProxy();
     const ttl = 3 * TTL;
-    proxy.slowDown(() => 50); // The transaction begins later than we think.
+    proxy.slowDown(50); // The transaction begins later than we think.
     const lease = await bench.strategy({}, dataSource).acquire(lockRequest('long', { ttl }));
     proxy.slowDown(undefined);
     let isRunning = true;
