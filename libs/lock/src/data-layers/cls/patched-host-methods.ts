@@ -38,7 +38,7 @@ export function runFenceable(
       wanted(tx, setTx);
     });
   }
-  const link = new LayerLink(record, undefined, options?.isolationLevel);
+  const link = new LayerLink(record, { isolation: options?.isolationLevel });
   const receive = (tx: unknown): void => {
     setTx(link.receive(tx as Handle));
     record.recordTx(link);
@@ -74,7 +74,7 @@ export function runObserved(
   };
   const run = (): Promise<unknown> => {
     void attempt?.transaction.end(false);
-    attempt = new LayerLink(record, undefined, options?.isolationLevel);
+    attempt = new LayerLink(record, { isolation: options?.isolationLevel });
     attempt.receive(tx as Handle);
     // The library may track this transaction twice: here, and through its patches of the database client (`watched`). If so, those patches
     // report the transaction's end, because only they see whether the database has really committed.

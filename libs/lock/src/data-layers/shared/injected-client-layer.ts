@@ -96,7 +96,7 @@ export abstract class InjectedLayer<Tx extends object> implements DataLayer<Tx> 
     work: (tx: Tx) => Promise<T>,
     isolation = this.defaultIsolation,
   ): Promise<T> {
-    const link = new LayerLink(this.source, undefined, isolation);
+    const link = new LayerLink(this.source, { isolation });
     return link.transaction.ending.runInCallback<T, [Tx]>(
       (callback) => begin((tx) => callback(link.receive(tx) as Tx)),
       work,
