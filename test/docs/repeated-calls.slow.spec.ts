@@ -1,6 +1,5 @@
 /** The guides' examples that store data: called twice, and called again after a fault as the pages advise. */
-import type { INestApplication, Type } from '@nestjs/common';
-import { ConflictException } from '@nestjs/common';
+import { type INestApplication, type Type, ConflictException } from '@nestjs/common';
 import { Test } from '@nestjs/testing';
 import { TypeOrmModule } from '@nestjs/typeorm';
 import { LockBusyError, LockLostError, LockService, outsideLocks } from 'nestjs-distributed-lock';

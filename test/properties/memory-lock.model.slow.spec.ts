@@ -1,6 +1,5 @@
 import * as fc from 'fast-check';
-import { LockBusyError, memoryLock } from 'nestjs-distributed-lock';
-import type { LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
+import { LockBusyError, memoryLock, type LockStrategy, type StrategyLease } from 'nestjs-distributed-lock';
 
 /** The error of a call that didn't get the lock. */
 type End = 'busy' | 'aborted';

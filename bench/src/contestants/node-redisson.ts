@@ -1,5 +1,4 @@
-import type { Contestant, ContestantOptions } from './contestant';
-import { takingTurns } from './contestant';
+import { type Contestant, type ContestantOptions, takingTurns } from './contestant';
 
 /** `node-redisson`: waiters are woken by a message, and its watchdog renews. */
 export async function open({ url, ttl }: ContestantOptions): Promise<Contestant> {

@@ -1,5 +1,4 @@
-import { createServer, type Server } from 'node:net';
-import type { AddressInfo } from 'node:net';
+import { createServer, type Server, type AddressInfo } from 'node:net';
 import { DataSource } from 'typeorm';
 import { contextOf } from '../../support/typeorm/lock-data-source';
 import { outcome, lockRequest } from '../../support/typeorm/lock-bench';

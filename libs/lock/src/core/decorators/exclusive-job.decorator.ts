@@ -9,8 +9,7 @@ import { isUnset, parseSetting, type Settings } from '../../contracts/options/te
 import { lockDecorator } from './distributed-lock.decorator.js';
 import { labelOf } from './method-wrapping.js';
 import type { LockDecorator, LockKey, MethodLockOptions } from './lock-decorator-types.js';
-import { lockedMethodsOf } from './locked-method-registry.js';
-import { type LockedMethod } from './locked-method-registry.js';
+import { lockedMethodsOf, type LockedMethod } from './locked-method-registry.js';
 import { compileKey, type MethodKey } from './method-key.js';
 import { parameterNames } from './parameter-names.js';
 

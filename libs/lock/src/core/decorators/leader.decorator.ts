@@ -12,10 +12,7 @@ import { runWithSimulatedLocks } from '../context/unlocked-test-calls.js';
 import { DEFAULT_RETRY_DELAY_MS } from '../service/leader-election.js';
 import type { Lease } from '../call/lease.js';
 import type { LeadOptions } from '../service/lock.service.js';
-import { copyFunctionMetadata } from './method-wrapping.js';
-import { lockableMethod } from './method-wrapping.js';
-import { labelOf } from './method-wrapping.js';
-import { replaceMethod } from './method-wrapping.js';
+import { copyFunctionMetadata, lockableMethod, labelOf, replaceMethod } from './method-wrapping.js';
 import { injectHost, isUnlocked } from './lock-host.js';
 import { compileKey, type MethodKey } from './method-key.js';
 

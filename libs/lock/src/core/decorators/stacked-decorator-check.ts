@@ -7,8 +7,7 @@
  */
 import { resolveLockOptions, type LockDefaults } from '../../contracts/options/lock-options.js';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
-import { lockedMethodsOf } from './locked-method-registry.js';
-import { type LockedMethod } from './locked-method-registry.js';
+import { lockedMethodsOf, type LockedMethod } from './locked-method-registry.js';
 import { EVENT_WAIT_MS, limitsWait } from '../features/events/event-waits.js';
 
 /**

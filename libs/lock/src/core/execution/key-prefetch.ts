@@ -13,8 +13,12 @@ import { setImmediate } from 'node:timers';
 import { withTimeout } from '../../utils/with-timeout.js';
 import { canPrefetch, type PrefetchingStrategy } from '../../contracts/internal/prefetching-strategy.js';
 import { LockBusyError, LockShutdownError } from '../../contracts/lock-error.js';
-import { releaseLease } from '../../contracts/lock-strategy.js';
-import type { LockRequest, LockStrategy, StrategyLease } from '../../contracts/lock-strategy.js';
+import {
+  releaseLease,
+  type LockRequest,
+  type LockStrategy,
+  type StrategyLease,
+} from '../../contracts/lock-strategy.js';
 import type { LockedCall } from './locked-call.js';
 
 /**

@@ -12,8 +12,7 @@ import {
   type StrategyLease,
 } from '../../contracts/lock-strategy.js';
 import { memoryLock } from '../../stores/memory/index.js';
-import type { Lease } from '../call/lease.js';
-import { currentLease } from '../call/lease.js';
+import { type Lease, currentLease } from '../call/lease.js';
 import { LockRuntime } from '../runtime/lock-runtime.js';
 import { LockService } from './lock.service.js';
 import { TransactionCoordinator } from '../../transactions/transaction-coordinator.js';

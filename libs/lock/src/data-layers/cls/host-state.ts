@@ -1,7 +1,6 @@
 /** The state that the library keeps for each `TransactionHost`. The patches of a host and its data layer share that state. */
 import { processGlobal } from '../../utils/process-global.js';
-import { addContext } from '../../core/context/ambient-contexts.js';
-import { type AmbientContext } from '../../core/context/ambient-contexts.js';
+import { addContext, type AmbientContext } from '../../core/context/ambient-contexts.js';
 import type { LayerLink } from '../../transactions/layers/layer-link.js';
 import { LayerSource } from '../../transactions/layers/layer-source.js';
 import type { Level } from '../../transactions/state/transaction-level.js';

@@ -13,8 +13,7 @@
  */
 import type { BeginOptions, DataLayer, DataLayerTraits } from '../../contracts/data-layer.js';
 import type { Frame } from '../../core/call-tree/frames.js';
-import { addContext } from '../../core/context/ambient-contexts.js';
-import { type AmbientContext } from '../../core/context/ambient-contexts.js';
+import { addContext, type AmbientContext } from '../../core/context/ambient-contexts.js';
 import { handleRegistry } from '../../transactions/handle-registry.js';
 import { refuseStricterIsolation } from '../../transactions/guards/isolation-levels.js';
 import { isLayerLink, LayerLink } from '../../transactions/layers/layer-link.js';

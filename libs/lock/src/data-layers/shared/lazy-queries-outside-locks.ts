@@ -1,7 +1,6 @@
 import { processGlobal } from '../../utils/process-global.js';
 import { runAt } from '../../core/call-tree/frames.js';
-import { addContext } from '../../core/context/ambient-contexts.js';
-import { type AmbientContext } from '../../core/context/ambient-contexts.js';
+import { addContext, type AmbientContext } from '../../core/context/ambient-contexts.js';
 
 /**
  * Makes `outsideLocks()` work with lazy queries, for the whole process. Most ORMs send a query only when it is awaited. In `await

@@ -7,9 +7,7 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
 import { jobOf } from '../schedules/job-metadata-lookup.js';
 import { type LockedApplication } from '../setup/locked-method-setup.js';
-import { methodsOf } from '../setup/provider-discovery.js';
-import { classOf } from '../setup/provider-discovery.js';
-import { providedObjectsOf } from '../setup/provider-discovery.js';
+import { methodsOf, classOf, providedObjectsOf } from '../setup/provider-discovery.js';
 import { StrategyTransactions } from '../setup/strategy-transaction-check.js';
 
 /**

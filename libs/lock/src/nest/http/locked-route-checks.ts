@@ -3,9 +3,11 @@ import { RequestMethod } from '@nestjs/common';
 import { MetadataScanner, type ApplicationConfig } from '@nestjs/core';
 import { LockConfigurationError } from '../../contracts/lock-error.js';
 import { noStreamInTransaction } from '../../core/service/stream-errors.js';
-import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
-import { type LockedPlace } from '../../core/decorators/locked-method-registry.js';
-import { type LockedMethod } from '../../core/decorators/locked-method-registry.js';
+import {
+  lockedMethodsOf,
+  type LockedPlace,
+  type LockedMethod,
+} from '../../core/decorators/locked-method-registry.js';
 import { allowedInside, isEventStream, isLockInterceptor } from './distributed-lock.interceptor.js';
 
 /** The metadata keys that Nest sets for `@UseInterceptors()`, and for a route's path and HTTP method. */

@@ -15,8 +15,7 @@ import { wrapMethod } from '../../utils/wrap-method.js';
 import { copyFunctionMetadata } from '../../core/decorators/method-wrapping.js';
 import { eventSourceOf, withoutCrash } from '../../core/features/events/event-handlers.js';
 import { guardedMethods } from '../setup/locked-method-setup.js';
-import { methodsOf } from '../setup/provider-discovery.js';
-import { wrappersOf } from '../setup/provider-discovery.js';
+import { methodsOf, wrappersOf } from '../setup/provider-discovery.js';
 
 type Method = (this: unknown, ...args: unknown[]) => unknown;
 

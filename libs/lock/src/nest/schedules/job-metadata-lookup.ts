@@ -4,8 +4,7 @@
  */
 import { declaredJobOf, type DeclaredJob } from '../../core/decorators/exclusive-job.decorator.js';
 import type { LockedMethod } from '../../core/decorators/locked-method-registry.js';
-import { methodsOf } from '../setup/provider-discovery.js';
-import { classOf } from '../setup/provider-discovery.js';
+import { methodsOf, classOf } from '../setup/provider-discovery.js';
 import { isScheduled } from './cron/nest-schedule-adapter.js';
 
 /** The locks of a method. The locks from the object's own class come first, beginning with the lowest decorator. */

@@ -11,9 +11,11 @@ import { ADD_TRANSACTIONS } from '../../contracts/lock-transactions.js';
 import { missingUnitWarnings } from '../../contracts/options/option-warnings.js';
 import { eventSourceOf } from '../../core/features/events/event-handlers.js';
 import { setHost, type LockHost } from '../../core/decorators/lock-host.js';
-import { lockedMethodsOf } from '../../core/decorators/locked-method-registry.js';
-import { type LockedPlace } from '../../core/decorators/locked-method-registry.js';
-import { type LockedMethod } from '../../core/decorators/locked-method-registry.js';
+import {
+  lockedMethodsOf,
+  type LockedPlace,
+  type LockedMethod,
+} from '../../core/decorators/locked-method-registry.js';
 import { isLockInterceptor } from '../http/distributed-lock.interceptor.js';
 import { checkLockedRoutes } from '../http/locked-route-checks.js';
 import type { LockModuleOptions } from './lock-module-options.js';

@@ -5,10 +5,12 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { processGlobal } from '../../utils/process-global.js';
 import { valuesOf } from '../../core/features/events/listener-delay.js';
-import { addContext } from '../../core/context/ambient-contexts.js';
-import { type AmbientContext } from '../../core/context/ambient-contexts.js';
-import { type Placement } from '../../core/context/ambient-contexts.js';
-import { type PlacedCall } from '../../core/context/ambient-contexts.js';
+import {
+  addContext,
+  type AmbientContext,
+  type Placement,
+  type PlacedCall,
+} from '../../core/context/ambient-contexts.js';
 import { placeIn } from '../handle-registry.js';
 import { TransactionSource } from '../state/transaction-source.js';
 import { Transaction } from '../state/transaction.js';

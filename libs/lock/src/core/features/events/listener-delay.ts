@@ -25,8 +25,7 @@ import {
 import { isKeptBy, lenderOf } from '../../call-tree/reentrancy.js';
 import { isScopeFrame, scopeAround, type TransactionScope } from '../../call-tree/transaction-scope.js';
 import { MAX_STANDSTILL_MS } from '../../call-tree/wait-graph.js';
-import { andFinally } from '../../../utils/promises.js';
-import { Latch } from '../../../utils/promises.js';
+import { andFinally, Latch } from '../../../utils/promises.js';
 import { outsideLocks } from '../../context/outside-locks.js';
 import { ambientTransactionRunner } from '../../context/ambient-contexts.js';
 import type { Coordinator } from '../../call/transaction-port.js';

@@ -5,8 +5,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
 import { afterCommit } from '../../../core/context/after-commit.js';
-import { addContext } from '../../../core/context/ambient-contexts.js';
-import { type AmbientContext } from '../../../core/context/ambient-contexts.js';
+import { addContext, type AmbientContext } from '../../../core/context/ambient-contexts.js';
 import { handleRegistry } from '../../../transactions/handle-registry.js';
 import type { Transaction } from '../../../transactions/state/transaction.js';
 import type { DataSourceRecord, ManagerContext } from '../internals/data-source-record.js';
