@@ -4,8 +4,10 @@ import { json } from 'node:stream/consumers';
 import { applyDecorators, Body, Controller, Param, Post, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { Queue } from 'bullmq';
-import { openDatabase, type Session } from './database';
-import { chooseLocking, type Locking } from './locking';
+import { chooseLocking } from './choose-locking';
+import type { Session } from './database';
+import type { Locking } from './locking';
+import { openDatabase } from './open-database';
 import type { ApplicationInput } from './setups';
 
 export interface Order {

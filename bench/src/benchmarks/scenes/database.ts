@@ -1,5 +1,4 @@
 import type { ValueProvider } from '@nestjs/common';
-import type { ApplicationInput } from './setups';
 
 export const STOCK_ROWS = 100_000;
 /** The quantity of every stock. The ids begin at 0. */
@@ -23,12 +22,4 @@ export interface Database {
   readonly session: Session;
   /** Provides the ORM's client, where the library looks for it. */
   readonly provider: ValueProvider;
-}
-
-/** Loads only the ORM of the setup, because the startup is measured too. */
-export async function openDatabase({ setup, databaseUrl }: ApplicationInput): Promise<Database> {
-  if (setup.orm === 'Prisma 8') return (await import('./prisma-8-database.js')).openPrisma8(databaseUrl);
-  return setup.orm === 'Prisma 7'
-    ? (await import('./prisma-database.js')).openPrisma(databaseUrl)
-    : (await import('./typeorm-database.js')).openTypeorm(databaseUrl);
 }

@@ -1,8 +1,8 @@
 import { ConsoleLogger, Injectable, Module, type Type } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { processorTime, serve } from '../../workers/worker';
-import { openDatabase } from './database';
-import { chooseLocking } from './locking';
+import { chooseLocking } from './choose-locking';
+import { openDatabase } from './open-database';
 import type { ApplicationInput } from './setups';
 
 export interface StartupInput extends ApplicationInput {
