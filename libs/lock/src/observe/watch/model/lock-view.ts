@@ -192,10 +192,9 @@ function starvesOf({ processes, reports }: LockViewParts): LockView['starves'] {
  */
 function awaitedOf(reports: readonly KeyReport[], past: readonly Hold[]): readonly string[] {
   const lastBegan = Math.min(...past.map(({ from }) => from));
-  const keys = reports.flatMap(({ awaited = [], holders }) => [
-    ...awaited.filter(([, age]) => age === 0 || age < lastBegan).map(([key]) => key),
-    ...holders.flatMap(({ waitsFor }) => waitsFor ?? []),
-  ]);
+  const keys = reports.flatMap(({ awaited = [] }) =>
+    awaited.filter(([, age]) => age === 0 || age < lastBegan).map(([key]) => key),
+  );
   return [...new Set(keys)].sort();
 }
 
@@ -280,7 +279,7 @@ function holdersOf({
         ({ isLost, token }) =>
           !isLost && (!report.isNotice || (token === newest && storeState?.held !== false)),
       )
-      .map(({ isLost: _, waitsFor: _1, ...holder }) => ({
+      .map(({ isLost: _, ...holder }) => ({
         name,
         holder: { ...holder, process: processes.get(name) ?? UNNAMED },
       })),

@@ -269,8 +269,6 @@ export interface HolderReport extends Pick<LockHolder, 'limit' | 'shared'> {
   readonly isLost: boolean;
   readonly trace?: string;
   readonly token?: number;
-  /** One key that the holder is waiting for. This is sent for older versions of the library, which don't read `KeyReport.awaited`. */
-  readonly waitsFor?: string;
 }
 
 export interface WaiterReport extends Pick<LockHolder, 'limit' | 'shared'> {

@@ -90,8 +90,8 @@ function missingLocksTextOf({ name, strategy, failure, unreadableHosts }: Cluste
  * Returns a warning if a lock may be stuck without anyone noticing. That is so if the lock has been held for over 30 seconds, and the
  * holder's process has not reported whether calls wait for it.
  *
- * The store doesn't see calls that wait inside the holder's own process. It learns of them only from that process's status reports, and
- * earlier releases of the library write no such reports.
+ * The store doesn't see calls that wait inside the holder's own process. It learns of them only from that
+ * process's notices, which are missing if the process fails to write them.
  */
 function silentHolderTextOf(
   views: ReadonlyMap<string, LockView>,
