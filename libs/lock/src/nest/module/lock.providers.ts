@@ -38,8 +38,6 @@ import { LockConfigurationError } from '../../contracts/lock-error.js';
 /** The injection token of the module's options after they have been validated and parsed. */
 export const CHECKED_OPTIONS = Symbol.for('nestjs-distributed-lock:options');
 
-export { TRANSACTIONS };
-
 type Get = StrategyContext['get'];
 
 /** The injection token of a function with which lock strategies and the option `transactions` look up the application's providers. */

@@ -30,7 +30,7 @@
  * - `makeLost()` rolls back the test's whole transaction.
  */
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { setImmediate } from 'node:timers/promises';
+import { nextImmediate } from '../../utils/next-immediate.js';
 import type {
   CallInTest,
   LockTransactions,
@@ -68,9 +68,6 @@ const MAX_TURNS = 10;
  * because a polling loop never sends a last statement.
  */
 const MAX_LATE_STATEMENTS = 10;
-
-/** The real `setImmediate`, saved when this module loads, because a test's fake timers replace the export of `node:timers/promises`. */
-const nextPass = setImmediate;
 
 const transactions = new WeakMap<TestRunner, TransactionOfTest>();
 
@@ -193,7 +190,7 @@ class Call implements CallInTest {
   private async close(): Promise<void> {
     for (let left = MAX_LATE_STATEMENTS; left > 0 && this.running.size > 0; left -= 1) {
       await Promise.allSettled(this.running);
-      await nextPass();
+      await nextImmediate();
     }
     this.isOver = true;
     await Promise.allSettled(this.running);

@@ -2,8 +2,9 @@
  * Makes a call or a flush wait for entities that another call or flush is using. The wait lasts as long as the other one takes, unless the
  * two may be waiting for each other.
  */
-import { setImmediate, setTimeout } from 'node:timers/promises';
+import { setTimeout } from 'node:timers/promises';
 import type { EntityManager } from '@mikro-orm/core';
+import { nextImmediate } from '../../../utils/next-immediate.js';
 import { Logger } from '../../../utils/logger.js';
 import { callsAround } from '../../../core/call/holding-call.js';
 import { currentFrame, type Wait } from '../../../core/call-tree/frames.js';
@@ -13,8 +14,8 @@ import { isBeingFlushed, metaOf } from '../private-members.js';
 import type { CallEntities } from './call-entities.js';
 import { isWriting } from './flush-tracker.js';
 
-/** The timer functions are saved when this module is loaded, so that a test's fake timers don't stall a locked call. */
-const [nextTick, pause] = [setImmediate, setTimeout];
+/** `setTimeout` is saved when this module is loaded, so that a test's fake timers don't stall a locked call. */
+const pause = setTimeout;
 
 /**
  * Waits for another locked call to end, because the running code needs entities that this other call is using. Resolves to true when the
@@ -108,7 +109,7 @@ export async function waitForFlushes(
   const unit = em.getUnitOfWork(false);
   const isFlushing = (): boolean => isWriting(unit) || entities.some(isBeingFlushed);
   // Waits for one turn of the event loop, because a flush that has just passed its `beforeFlush` event can't be detected earlier.
-  await nextTick();
+  await nextImmediate();
   if (!isFlushing()) return true;
   if (isInsideFlush(em, entities[0])) return false;
   while (!mayBlock && isWriting(unit)) await pause(2);

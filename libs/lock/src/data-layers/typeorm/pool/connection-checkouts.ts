@@ -5,7 +5,7 @@
 import { AsyncResource } from 'node:async_hooks';
 import type { EventEmitter } from 'node:events';
 import { clearInterval, setInterval } from 'node:timers';
-import { setImmediate } from 'node:timers/promises';
+import { nextImmediate } from '../../../utils/next-immediate.js';
 import type { QueryRunner } from 'typeorm';
 import { callsAround } from '../../../core/call/holding-call.js';
 import { runAt } from '../../../core/call-tree/frames.js';
@@ -27,9 +27,6 @@ import { type ConnectionDatabase, PooledConnection } from './pooled-connection.j
 import { PoolQueuePosition } from './queue-position.js';
 import { PoolReserve } from './pool-reserve.js';
 import type { WaitLimit } from '../internals/call-wait-limit.js';
-
-/** The real `setImmediate`, saved at load time. If a test's fake timers replaced it, a connection would never be released. */
-const nextImmediate = setImmediate;
 
 /**
  * For each pool, the `PoolReserve` that keeps locked calls from taking its last connection. `typeormLock()` and `typeormTransactions()`
