@@ -64,7 +64,7 @@ export interface LockOptions<Result = unknown> {
   /**
    * What to do if the method finishes, but its lock was lost while it ran:
    * - `'throw'`: throw a `LockLostError` that carries the method's result. If the method had stored nothing before the loss, its writes
-   *   through TypeORM are also rejected.
+   *   through a supported ORM are also rejected.
    * - `'ignore'`: return the result.
    *
    * A call with a transaction is always rolled back, and throws.

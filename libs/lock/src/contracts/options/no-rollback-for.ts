@@ -26,7 +26,8 @@ const misses = processGlobal('misses', () => ({ count: 0, byError: new WeakMap<o
 /**
  * Records an error that `notFound` has returned, and returns that error.
  *
- * @param makeAgain - calls `notFound` once more. That happens only if a method lists and throws the error of a miss before its begin.
+ * @param makeAgain - calls `notFound` once more. That happens only if a method throws this error, lists it in
+ *   `noRollbackFor`, and has begun after the miss.
  */
 export function noteMiss(error: Error, makeAgain: () => unknown): Error {
   const isConstant = misses.byError.has(error) || undefined;

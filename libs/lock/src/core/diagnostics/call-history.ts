@@ -31,8 +31,8 @@ export const RECENT_MS = 60_000;
  */
 const MAX_TEMPLATES = 100;
 /**
- * A key without a colon, such as a UUID, has no template and gets a row of its own. This limits the number of
- * such rows, because millions of them would hide the templates.
+ * A key without a colon, such as a random word, may get a row of its own. This limits the number of rows
+ * without a colon, because millions of them would hide the templates.
  */
 const MAX_SINGLE_KEYS = 50;
 const MAX_CONTENDED = 200;

@@ -53,7 +53,7 @@ export interface LockModuleOptions {
    * ORM.
    */
   readonly transactions?: LockTransactionsFactory;
-  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  /** Leaves other packages unpatched, as in `{ typeorm: false, cls: false }`. */
   readonly integrations?: LockIntegrations;
   /** Traces and measures every lock: `openTelemetry()`. */
   readonly instrumentation?: LockInstrumentation;
@@ -77,7 +77,7 @@ export interface LockModuleOptions {
 export interface LockModuleSettings extends Settings<
   Omit<LockModuleOptions, 'defaults' | 'http' | 'integrations'>
 > {
-  /** Leaves TypeORM or `@nestjs-cls/transactional` unpatched: `{ typeorm: false, cls: false }`. */
+  /** Leaves other packages unpatched, as in `{ typeorm: false, cls: false }`. */
   readonly integrations?: Settings<LockIntegrations>;
   /** The default options of every lock. A method's own options override them. */
   readonly defaults?: Settings<LockDefaults>;

@@ -402,8 +402,8 @@ export class LockDatabase {
 const CLOSE_LIMIT_MS = 11_000;
 
 /**
- * The timeout for statements on the spare connection. If a query of `inspect()`, for example, times out
- * there, it is sent again through the pool.
+ * The timeout for statements outside the pool: cancellations, and those on the spare connection. If a query
+ * of `inspect()`, for example, times out on the spare connection, it is sent again through the pool.
  */
 const SPARE_LIMIT_MS = 2_500;
 

@@ -14,7 +14,7 @@ export interface Span {
 
 /** The data of the dashboard's main page, which shows all locks and jobs. */
 export interface Overview {
-  /** The name of the application, or of all applications that share the store. */
+  /** The name of the application. */
   readonly name: string;
   /** How many milliseconds of call history the servers have. */
   readonly age?: number;
