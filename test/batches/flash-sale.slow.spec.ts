@@ -8,7 +8,7 @@ import type { Told } from './seller.worker';
 
 const WORKER = compiledWorker(require.resolve('./seller.worker'));
 const CHAIRS = 200;
-const PATIENCE = 90_000;
+const MAX_WAIT_MS = 90_000;
 
 const TWO_DATABASES = DATABASES.filter(({ database }) => database !== 'MariaDB');
 
@@ -19,7 +19,7 @@ describe.each(TWO_DATABASES)('a flash sale with batch on $database', ({ database
   let told: Told[] = [];
 
   const all = (wanted: string) => told.filter(([what]) => what === wanted).map(([, value]) => value);
-  const heard = (what: string, count = 1) => eventually(what, () => all(what).length >= count, PATIENCE);
+  const heard = (what: string, count = 1) => eventually(what, () => all(what).length >= count, MAX_WAIT_MS);
 
   beforeAll(async () => (bench = await LockBench.open(startServer)));
   afterAll(() => bench.close());
@@ -62,7 +62,7 @@ describe.each(TWO_DATABASES)('a flash sale with batch on $database', ({ database
       ).toEqual([]);
       expect([all('wrong answer'), Math.max(...(all('run') as number[]))]).toEqual([[], 8]);
     },
-    3 * PATIENCE,
+    3 * MAX_WAIT_MS,
   );
 
   if (database === 'PostgreSQL') {
@@ -74,7 +74,7 @@ describe.each(TWO_DATABASES)('a flash sale with batch on $database', ({ database
         await heard('bytes');
         expect(all('bytes')[0]).toBeLessThan(2_500);
       },
-      2 * PATIENCE,
+      2 * MAX_WAIT_MS,
     );
   }
 });

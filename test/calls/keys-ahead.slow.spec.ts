@@ -419,7 +419,7 @@ describe('no key stays held', () => {
     },
   );
 
-  it('after the shut-down has rejected its tries', async () => {
+  it('after the shutdown has rejected its tries', async () => {
     let strategy: LockStrategy | undefined;
     const locks = await start({}, { wrap: (made) => (strategy = made) });
     void atGrantOf(locks, CART[0], () => strategy?.rejectWaiters?.());
@@ -428,7 +428,7 @@ describe('no key stays held', () => {
     await areFree(CART);
   });
 
-  it('after a shut-down during an outage that ends in time', async () => {
+  it('after a shutdown during an outage that ends in time', async () => {
     await eventually('the keys are free, unless a stalled machine prolongs the outage', async () => {
       prefix = `${randomUUID()}:`;
       const locks = await start();

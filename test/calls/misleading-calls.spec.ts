@@ -63,7 +63,7 @@ describe('a lost lock', () => {
     expect(printed()).toBe('');
   });
 
-  it('is not logged for a leader that outlasts the shut-down', async () => {
+  it('is not logged for a leader that outlasts the shutdown', async () => {
     locks = await createLocks({ strategy: memoryLock(), shutdownTimeout: 0 });
     const leading = locks.lead('feed', (_, lease) => wait(lease));
     await eventually('it leads', () => printed().includes('leads'));

@@ -5,12 +5,12 @@ import { Arena } from '../../libs/lock/src/testing/strategy-contract/test-arena'
 import { CONTRACT_CASES } from '../../libs/lock/src/testing/strategy-contract/describe-lock-strategy';
 import { compiledWorker } from '../support/compiled-worker';
 import { referenceLock } from './reference/reference-lock';
-import { FLAWS, type Flaw, ReferenceStore } from './reference/reference-store';
+import { BUGS, type Bug, ReferenceStore } from './reference/reference-store';
 
 const WORKER = compiledWorker(join(__dirname, 'reference/reference.worker.ts'));
 
-/** A flaw, the case that rejects it (the beginning of its title), and the reason that it must give. */
-type Catch = readonly [flaw: Flaw, by: string, because: RegExp];
+/** A bug, the case that rejects it (the beginning of its title), and the reason that it must give. */
+type Catch = readonly [bug: Bug, by: string, because: RegExp];
 
 const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['claims other traits', 'has exactly', /no more and no less/],
@@ -92,7 +92,7 @@ const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ],
 ];
 
-/** These flaws make a call end too early. They run alone, because a test that blocks the event loop would hide them. */
+/** These bugs make a call end too early. They run alone, because a test that blocks the event loop would hide them. */
 const CAUGHT_BY_THE_CLOCK: readonly Catch[] = [
   ['gives up too early', 'gives up after 200 ms, and', /at least 200 ms/],
   ['gives up too early', 'gives up after 200 ms in every', /at least 200 ms/],
@@ -122,7 +122,7 @@ const CAUGHT_BETWEEN_PROCESSES: readonly Catch[] = [
 const WITHOUT_A_STRATEGY = ['protects counters that lose', 'rejects keys above'];
 
 /**
- * Milliseconds. Most flaws show only when the patience ends, and the reference is fast. Processes on a busy machine are not.
+ * Milliseconds. Most bugs show only when the patience ends, and the reference is fast. Processes on a busy machine are not.
  */
 const PATIENCE = { process: 3_000, shared: 5_000 };
 
@@ -137,11 +137,11 @@ describe('the contract suite', () => {
     (...caught) => expectRejection('shared', caught),
   );
 
-  it.concurrent.each<[Flaw, RegExp]>([
+  it.concurrent.each<[Bug, RegExp]>([
     ['leaves its connection open', /ends by itself/],
     ['leaves a listener on its process', /no listener on its process[^]*SIGTERM/],
-  ])('rejects a strategy that %s', async (flaw, because) => {
-    await withFlaw('shared', flaw, async (arena) => {
+  ])('rejects a strategy that %s', async (bug, because) => {
+    await withBug('shared', bug, async (arena) => {
       await arena.processContenders(1);
       await expect(arena.close()).rejects.toThrow(because);
     });
@@ -153,7 +153,7 @@ describe('the contract suite', () => {
 
   it('rejects no open promise of a failed case when it kills the processes of the case', async () => {
     const settled = jest.fn();
-    await withFlaw('shared', 'never hands off a lock', async (arena) => {
+    await withBug('shared', 'never hands off a lock', async (arena) => {
       const [contender] = await arena.processContenders(1);
       await contender.acquire('taken');
       contender.acquire('taken').then(settled, settled);
@@ -161,12 +161,12 @@ describe('the contract suite', () => {
     expect(settled).not.toHaveBeenCalled();
   });
 
-  it('has a flaw for each of its cases, and a case for each flaw', () => {
+  it('has a bug for each of its cases, and a case for each bug', () => {
     const caught = [...CAUGHT_IN_ONE_PROCESS, ...CAUGHT_BY_THE_CLOCK, ...CAUGHT_BETWEEN_PROCESSES];
     const tried = [...WITHOUT_A_STRATEGY, ...caught.map(([, by]) => by)];
     const titles = CONTRACT_CASES.map(({ title }) => title);
     expect(titles.filter((title) => !tried.some((start) => title.startsWith(start)))).toEqual([]);
-    const untried = FLAWS.filter((flaw) => !caught.some(([one]) => one === flaw));
+    const untried = BUGS.filter((bug) => !caught.some(([one]) => one === bug));
     expect(untried).toEqual(['leaves a listener on its process', 'leaves its connection open']);
   });
 });
@@ -183,26 +183,26 @@ describe.each(['process', 'shared'] as const)('the contract suite with the scope
   describeLockStrategy(subjectOf(scope, store, () => port));
 });
 
-async function expectRejection(scope: LockTraits['scope'], [flaw, by, because]: Catch): Promise<void> {
+async function expectRejection(scope: LockTraits['scope'], [bug, by, because]: Catch): Promise<void> {
   const [contractCase] = CONTRACT_CASES.filter(({ title }) => title.startsWith(by));
   const rejectionWithin = (patience: number): Promise<string> =>
-    withFlaw(scope, flaw, contractCase.run, patience).then(
+    withBug(scope, bug, contractCase.run, patience).then(
       () => 'no rejection',
       (error: Error) => error.message,
     );
   const rejection = await rejectionWithin(PATIENCE[scope]);
-  // On a busy machine, the patience or a lease can end before the case has reached the flaw.
+  // On a busy machine, the patience or a lease can end before the case has reached the bug.
   const wasEarly = !because.test(rejection) && /in vain|the lease expires some time/.test(rejection);
   expect(wasEarly ? await rejectionWithin(6 * PATIENCE[scope]) : rejection).toMatch(because);
 }
 
-async function withFlaw(
+async function withBug(
   scope: LockTraits['scope'],
-  flaw: Flaw,
+  bug: Bug,
   work: (arena: Arena) => Promise<void>,
   patience = PATIENCE[scope],
 ): Promise<void> {
-  const store = new ReferenceStore(flaw);
+  const store = new ReferenceStore(bug);
   const port = await store.open();
   const arena = new Arena({ ...subjectOf(scope, store, () => port), patience });
   try {

@@ -30,7 +30,7 @@ function rolesGuard(source: 'getClass' | 'getHandler'): CanActivate {
   };
 }
 
-describe.each([ExpressAdapter, FastifyAdapter])('the live page with %p', (Adapter) => {
+describe.each([ExpressAdapter, FastifyAdapter])('the dashboard with %p', (Adapter) => {
   let app: INestApplication;
 
   afterEach(() => app.close());
@@ -146,7 +146,7 @@ it.each<[string, unknown]>([
     (_: object, _name: string, descriptor = {}) => void Object.assign(descriptor, { value: () => 1 }),
   ],
   ['returns another handler', (_: object, name?: string) => name && { value: () => 1 }],
-])('the live page refuses a decorator that %s', (_, decorator) => {
+])('the dashboard refuses a decorator that %s', (_, decorator) => {
   const start = () =>
     LockDashboardModule.forRoot({
       guards: 'none',
@@ -157,7 +157,7 @@ it.each<[string, unknown]>([
 });
 
 it.each([[Roles('admin')], [['admin']], [[undefined]]])(
-  'the live page refuses decorators: %p',
+  'the dashboard refuses decorators: %p',
   (decorators) => {
     expect(() => LockDashboardModule.forRoot({ guards: 'none', decorators: decorators as never })).toThrow(
       'decorators must be an array',

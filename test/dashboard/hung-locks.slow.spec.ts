@@ -1,6 +1,6 @@
 import { Injectable } from '@nestjs/common';
 import { DistributedLock } from 'nestjs-distributed-lock';
-import { LivePage, pass, PHONE } from './live-page';
+import { DashboardPage, pass, PHONE } from './dashboard-page';
 
 @Injectable()
 class Orders {
@@ -12,12 +12,12 @@ class Orders {
 }
 
 describe.each(['redisLock', 'typeormLock'] as const)('a hung lock with %s', (strategy) => {
-  const live = new LivePage(strategy);
+  const dashboard = new DashboardPage(strategy);
 
   /** After calls of 40 seconds for other orders, `order:7` has a holder and five waiters. */
   async function hangAfter(slowCalls: number) {
-    const app = await live.start(Orders);
-    const ship = (id: number) => live.hang((work) => app.get(Orders).ship(id, work));
+    const app = await dashboard.start(Orders);
+    const ship = (id: number) => dashboard.hang((work) => app.get(Orders).ship(id, work));
     for (let call = 0; call < slowCalls; call += 1) {
       const slow = ship(6);
       await slow.entered;
@@ -27,26 +27,26 @@ describe.each(['redisLock', 'typeormLock'] as const)('a hung lock with %s', (str
     const holder = ship(7);
     await holder.entered;
     const waiters = Array.from({ length: 5 }, () => ship(7));
-    await live.open(app);
-    await live.page.locator('.crowd').waitFor();
+    await dashboard.open(app);
+    await dashboard.page.locator('.crowd').waitFor();
     return { holder, waiters };
   }
 
   it('is stuck although one earlier call was slow', async () => {
     await hangAfter(1);
     pass(35);
-    await live.headline('order:7 is stuck. 5 calls wait behind it.');
+    await dashboard.headline('order:7 is stuck. 5 calls wait behind it.');
   });
 
   it('shows its holder and true time once it outlasts the slow calls', async () => {
     await hangAfter(2);
     pass(60);
-    await live.headline(/^order:7 is crowded\. 5 calls wait, and its holder has had it for 1 min/);
+    await dashboard.headline(/^order:7 is crowded\. 5 calls wait, and its holder has had it for 1 min/);
     for (const size of [{ width: 1280, height: 800 }, PHONE]) {
-      await live.page.setViewportSize(size);
-      const row = await live.text('.lane');
+      await dashboard.page.setViewportSize(size);
+      const row = await dashboard.text('.lane');
       expect(row).toMatch(/Orders\.ship on web-1.* 5 calls waiting/);
-      expect(await live.text('.lane .held')).toMatch(/^1 min/);
+      expect(await dashboard.text('.lane .held')).toMatch(/^1 min/);
       expect(row).not.toContain('moving');
     }
   });
@@ -56,13 +56,13 @@ describe.each(['redisLock', 'typeormLock'] as const)('a hung lock with %s', (str
     await holder.end();
     await Promise.race(waiters.map(({ entered }) => entered));
     pass(11);
-    await live.headline(/^order:7 is (crowded\. 4 calls wait, and its holder has had it|stuck)/);
-    expect(await live.text('main')).not.toContain('moving');
+    await dashboard.headline(/^order:7 is (crowded\. 4 calls wait, and its holder has had it|stuck)/);
+    expect(await dashboard.text('main')).not.toContain('moving');
   });
 
   it('shows its waiters on a phone before it counts as trouble', async () => {
     await hangAfter(2);
-    await live.page.setViewportSize(PHONE);
-    expect(await live.text('.card')).toContain('5 calls waiting');
+    await dashboard.page.setViewportSize(PHONE);
+    expect(await dashboard.text('.card')).toContain('5 calls waiting');
   });
 });

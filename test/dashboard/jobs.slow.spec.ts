@@ -37,7 +37,7 @@ class Jobs {
   }
 }
 
-describe('the jobs on the live page', () => {
+describe('the jobs on the dashboard', () => {
   let nodes: RedisServer[];
   let postgres: PostgresServer;
   let browser: Browser;

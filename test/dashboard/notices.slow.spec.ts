@@ -31,7 +31,7 @@ import type { ServerCommand } from '../support/servers/server-process';
 import { ThrowawayServer } from '../support/servers/throwaway-server';
 import { describeOnDatabases, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { openDataSource } from '../support/typeorm/lock-data-source';
-import { pass } from './live-page';
+import { pass } from './dashboard-page';
 
 const WORKER = compiledWorker(join(__dirname, 'notices.worker.ts'));
 

@@ -7,7 +7,7 @@ import { command } from '../managed/support';
 import { eventually } from '../support/eventually';
 import { DATABASES, outcome, lockRequest } from '../support/typeorm/lock-bench';
 import { openDataSource } from '../support/typeorm/lock-data-source';
-import { LivePage, pass } from './live-page';
+import { DashboardPage, pass } from './dashboard-page';
 
 type Work = () => Promise<void>;
 
@@ -23,8 +23,8 @@ class Exports {
   }
 }
 
-function exportsOn(live: LivePage) {
-  const run = (app: INestApplication, id = 1) => live.hang((work) => app.get(Exports).run(id, work));
+function exportsOn(dashboard: DashboardPage) {
+  const run = (app: INestApplication, id = 1) => dashboard.hang((work) => app.get(Exports).run(id, work));
   /** Starts calls, and resolves when their server counts that many waiters. */
   async function queue(app: INestApplication, calls: number): Promise<void> {
     for (let call = 0; call < calls; call += 1) run(app);
@@ -36,23 +36,23 @@ function exportsOn(live: LivePage) {
 }
 
 describe.each(DATABASES)('the calls of another server with sqlLock on $database', (database) => {
-  const live = new LivePage('sqlLock', () => database.start());
-  const { run, queue } = exportsOn(live);
-  const countNotices = async () => (await live.sql<unknown[]>(`SELECT id FROM ${NOTICES}`)).length;
+  const dashboard = new DashboardPage('sqlLock', () => database.start());
+  const { run, queue } = exportsOn(dashboard);
+  const countNotices = async () => (await dashboard.sql<unknown[]>(`SELECT id FROM ${NOTICES}`)).length;
 
   it('show as stuck, with every waiter, on the page and in the CLI', async () => {
-    const [holding, looking] = [await live.start(Exports), await live.start(Exports)];
+    const [holding, looking] = [await dashboard.start(Exports), await dashboard.start(Exports)];
     await run(holding).entered;
     await queue(holding, 5);
     pass(35);
-    await live.open(looking);
-    await live.headline('job:export:1 is stuck. 5 calls wait behind it.');
-    expect(await live.text('.holder')).toContain('Exports.run on web-1');
+    await dashboard.open(looking);
+    await dashboard.headline('job:export:1 is stuck. 5 calls wait behind it.');
+    expect(await dashboard.text('.holder')).toContain('Exports.run on web-1');
     await queue(looking, 2);
-    await live.headline('job:export:1 is stuck. 7 calls wait behind it.');
+    await dashboard.headline('job:export:1 is stuck. 7 calls wait behind it.');
     pass(5);
     const cli = async (...args: string[]) =>
-      (await command([...args, '--timeout', '1m'], { DATABASE_URL: live.store.url })).printed;
+      (await command([...args, '--timeout', '1m'], { DATABASE_URL: dashboard.store.url })).printed;
     await eventually('the CLI lists all', async () => {
       return (await cli('list')).startsWith('job:export:1 is stuck. 7 calls wait behind it.');
     });
@@ -62,23 +62,28 @@ describe.each(DATABASES)('the calls of another server with sqlLock on $database'
   });
 
   it('get no all-clear and no exact count if their server posts no notices', async () => {
-    const silent = sqlLock({ url: live.store.url })({ strategy: 'default', get: () => undefined as never });
+    const silent = sqlLock({ url: dashboard.store.url })({
+      strategy: 'default',
+      get: () => undefined as never,
+    });
     try {
       await silent.acquire(lockRequest('job:export:1', LONG));
-      await live.sql('UPDATE distributed_lock_lease SET taken_at = taken_at - 60000');
-      const looking = await live.start(Exports);
-      await live.open(looking);
-      await live.headline('Not all locks were checked.');
-      expect(await live.text('footer')).toContain('has not reported whether calls wait for job:export:1');
+      await dashboard.sql('UPDATE distributed_lock_lease SET taken_at = taken_at - 60000');
+      const looking = await dashboard.start(Exports);
+      await dashboard.open(looking);
+      await dashboard.headline('Not all locks were checked.');
+      expect(await dashboard.text('footer')).toContain(
+        'has not reported whether calls wait for job:export:1',
+      );
       await queue(looking, 2);
-      await live.headline('job:export:1 is stuck. At least 2 calls wait behind it.');
+      await dashboard.headline('job:export:1 is stuck. At least 2 calls wait behind it.');
     } finally {
       await silent.close?.();
     }
   });
 
   it('no longer count as waiting once their lock is free, although their notice is still there', async () => {
-    const [holding, looking] = [await live.start(Exports), await live.start(Exports)];
+    const [holding, looking] = [await dashboard.start(Exports), await dashboard.start(Exports)];
     const waiting = async () => (await looking.get(LockService).list()).locks.map((lock) => lock.waiting);
     const lease = await holding.get(LockService).acquire('report', LONG);
     const calls = [1, 2, 3].map(() => holding.get(LockService).run('report', () => undefined, LONG));
@@ -92,17 +97,17 @@ describe.each(DATABASES)('the calls of another server with sqlLock on $database'
     );
     expect([await countNotices(), (await waiting()).filter(Boolean)]).toEqual([1, []]);
     deleting.mockRestore();
-    await live.sql(`DELETE FROM ${NOTICES}`);
+    await dashboard.sql(`DELETE FROM ${NOTICES}`);
   });
 
   it('keep their locks and take others while their notices are blocked, and leave no row', async () => {
-    const app = await live.start(Exports);
+    const app = await dashboard.start(Exports);
     const locks = app.get(LockService);
     const lease = await locks.acquire('report', LONG);
     pass(5);
     await eventually('it has a notice', async () => (await countNotices()) === 1);
-    const [{ id }] = await live.sql<[{ id: string }]>(`SELECT id FROM ${NOTICES}`);
-    const blocker = await openDataSource(live.store.url);
+    const [{ id }] = await dashboard.sql<[{ id: string }]>(`SELECT id FROM ${NOTICES}`);
+    const blocker = await openDataSource(dashboard.store.url);
     await blocker.transaction(async (manager) => {
       await manager.query(`SELECT id FROM distributed_lock_lease WHERE id = '${id}' FOR UPDATE`);
       // Longer than the pause between two posts.
@@ -117,23 +122,27 @@ describe.each(DATABASES)('the calls of another server with sqlLock on $database'
 });
 
 describe('what a page says of servers that it knows only in part', () => {
-  const live = new LivePage('sqlLock');
-  const { run, queue } = exportsOn(live);
+  const dashboard = new DashboardPage('sqlLock');
+  const { run, queue } = exportsOn(dashboard);
 
   it('limits "no call waits" and "no lock was used" to its own server', async () => {
-    const [other, looking] = [await live.start(Exports), await live.start(Exports)];
+    const [other, looking] = [await dashboard.start(Exports), await dashboard.start(Exports)];
     await other.get(Exports).run(2, () => Promise.resolve());
-    await live.open(looking);
-    await live.headline('Nothing is stuck. This server has not used a lock yet.');
+    await dashboard.open(looking);
+    await dashboard.headline('Nothing is stuck. This server has not used a lock yet.');
     await run(looking).entered;
-    await live.headline('Nothing is stuck. No call waits on this server.');
-    await live.open(looking, '#lock=job:export:1');
-    await live.page.getByRole('button', { name: 'Release…' }).click();
-    await live.page.getByText('No call waits for it on this server.').waitFor();
+    await dashboard.headline('Nothing is stuck. No call waits on this server.');
+    await dashboard.open(looking, '#lock=job:export:1');
+    await dashboard.page.getByRole('button', { name: 'Release…' }).click();
+    await dashboard.page.getByText('No call waits for it on this server.').waitFor();
   });
 
   it('finds a stuck lock among the followers of many leaders', async () => {
-    const [leading, holding, looking] = [await live.start(), await live.start(Exports), await live.start()];
+    const [leading, holding, looking] = [
+      await dashboard.start(),
+      await dashboard.start(Exports),
+      await dashboard.start(),
+    ];
     const abort = new AbortController();
     const { signal } = abort;
     const work = () => once(signal, 'abort').then(() => undefined);
@@ -149,8 +158,8 @@ describe('what a page says of servers that it knows only in part', () => {
       await run(holding).entered;
       await queue(holding, 1);
       pass(35);
-      await live.open(looking);
-      await live.headline('job:export:1 is stuck. 1 call waits behind it.');
+      await dashboard.open(looking);
+      await dashboard.headline('job:export:1 is stuck. 1 call waits behind it.');
     } finally {
       abort.abort();
       await Promise.all(leaders);
@@ -158,16 +167,16 @@ describe('what a page says of servers that it knows only in part', () => {
   });
 
   it('gives no all-clear, and calls no key free, with a store that tells nothing of other servers', async () => {
-    await live.start();
+    await dashboard.start();
     const store = {
       take: () => Promise.resolve({ isTaken: true }),
       renew: () => Promise.resolve(true),
       release: () => Promise.resolve(),
     };
-    const app = await live.startWith(leaseLock(() => store));
-    await live.open(app);
-    await live.headline('Other servers were not checked. This server sees no stuck lock.');
-    await live.open(app, '#lock=report');
-    await live.headline('report is not held by this server');
+    const app = await dashboard.startWith(leaseLock(() => store));
+    await dashboard.open(app);
+    await dashboard.headline('Other servers were not checked. This server sees no stuck lock.');
+    await dashboard.open(app, '#lock=report');
+    await dashboard.headline('report is not held by this server');
   });
 });

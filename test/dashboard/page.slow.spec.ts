@@ -7,7 +7,7 @@ import { SamplePictures, startSamplePage } from './sample-page';
 /** A key made by an attacker. */
 const HOSTILE = `"><img src=x onerror="document.title='broken in'"><script>document.title='broken in'</script>&amp;`;
 
-describe('the live page', () => {
+describe('the dashboard', () => {
   let browser: Browser;
   let url: string;
   let close: () => Promise<void>;

@@ -78,7 +78,7 @@ async function start(
 
 afterEach(() => Promise.all(apps.splice(0).map((app) => app.close())));
 
-describe.each(['Express', 'Fastify'] as const)('the live page on %s', (platform) => {
+describe.each(['Express', 'Fastify'] as const)('the dashboard on %s', (platform) => {
   let browser: Browser;
 
   beforeAll(async () => (browser = await startBrowser()));

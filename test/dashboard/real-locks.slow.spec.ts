@@ -25,7 +25,7 @@ class PriceSync {
   }
 }
 
-describe('the live page of two servers', () => {
+describe('the dashboard of two servers', () => {
   let redis: RedisServer;
   let browser: Browser;
   let page: Page;

@@ -1,7 +1,7 @@
 import { Injectable } from '@nestjs/common';
 import { DistributedLock, LockService } from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
-import { LivePage } from './live-page';
+import { DashboardPage } from './dashboard-page';
 
 const UUID = '0a1b2c3d-4e5f-4a6b-8c7d-9e0f1a2b3c4d';
 
@@ -19,26 +19,26 @@ class Accounts {
 }
 
 describe.each(['redisLock', 'sqlLock', 'typeormLock'] as const)('the search with %s', (strategy) => {
-  const live = new LivePage(strategy);
+  const dashboard = new DashboardPage(strategy);
 
   /** Types a text, and waits for these links in its answer. */
   async function finds(text: string, links: readonly string[]): Promise<void> {
     const isFor = (url: string): boolean => new URL(url).searchParams.get('search') === text;
-    const asked = () => live.page.waitForRequest((request) => isFor(request.url()));
-    await Promise.all([asked(), live.page.getByRole('searchbox').fill(text)]);
+    const asked = () => dashboard.page.waitForRequest((request) => isFor(request.url()));
+    await Promise.all([asked(), dashboard.page.getByRole('searchbox').fill(text)]);
     // The page asks again only when it has drawn the first answer.
     await asked();
-    const shown = async () => (await live.page.locator('.card a').allInnerTexts()).sort().join();
+    const shown = async () => (await dashboard.page.locator('.card a').allInnerTexts()).sort().join();
     await eventually(`"${text}" finds ${links.join()}`, async () => (await shown()) === links.join());
   }
 
   it('finds a key with colons, spaces around it, or another spelling', async () => {
-    const app = await live.start(Accounts);
+    const app = await dashboard.start(Accounts);
     const accounts = app.get(Accounts);
     for (const id of ['urn:acct:77', '42', '142', UUID])
-      await live.hang((work) => accounts.charge(id, work)).entered;
-    await live.hang((work) => accounts.rename('urn:acct:77', work)).entered;
-    await live.open(app);
+      await dashboard.hang((work) => accounts.charge(id, work)).entered;
+    await dashboard.hang((work) => accounts.rename('urn:acct:77', work)).entered;
+    await dashboard.open(app);
     const urns = ['account:urn:acct:77', 'exact:urn%3Aacct%3A77'];
     await finds('  urn:acct:77 ', urns);
     await finds('URN%3Aacct%3A077', urns);
@@ -48,9 +48,9 @@ describe.each(['redisLock', 'sqlLock', 'typeormLock'] as const)('the search with
   });
 
   it('finds a whole key that only another server holds', async () => {
-    const [here, there] = [await live.start(), await live.start()];
-    await live.hang((work) => there.get(LockService).run('account:42', work)).entered;
-    await live.open(here);
+    const [here, there] = [await dashboard.start(), await dashboard.start()];
+    await dashboard.hang((work) => there.get(LockService).run('account:42', work)).entered;
+    await dashboard.open(here);
     await finds(' Account:042', ['account:42']);
   });
 });

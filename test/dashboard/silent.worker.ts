@@ -4,7 +4,7 @@ import { LockModule, LockService } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 
 /** A process that has locks until it ends. Its arguments are the address of Redis, then `hold:KEY` or `want:KEY`. */
-const [url = '', ...wishes] = process.argv.slice(2);
+const [url = '', ...requests] = process.argv.slice(2);
 
 @Module({ imports: [LockModule.forRoot({ strategy: redisLock({ url }) })] })
 class Server {}
@@ -12,8 +12,8 @@ class Server {}
 async function main(): Promise<void> {
   const application = await NestFactory.createApplicationContext(Server, { logger: false });
   const locks = application.get(LockService);
-  for (const wish of wishes) {
-    const [what, key = ''] = wish.split(':');
+  for (const request of requests) {
+    const [what, key = ''] = request.split(':');
     const lease = locks.acquire(key, { waitTime: Infinity, ttl: 60_000 });
     if (what === 'hold') await lease;
   }

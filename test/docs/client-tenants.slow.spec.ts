@@ -1,4 +1,4 @@
-/** The set-up for row-level security with Prisma and Drizzle, its limits, and their remedies. */
+/** The setup for row-level security with Prisma and Drizzle, its limits, and their remedies. */
 import type { AsyncLocalStorage } from 'node:async_hooks';
 import type { Type } from '@nestjs/common';
 import { DistributedLock, outsideLocks, type LockTransactionsFactory } from 'nestjs-distributed-lock';

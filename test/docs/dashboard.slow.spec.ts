@@ -71,7 +71,7 @@ describe('the page about the dashboard', () => {
     it.each([
       ['cookie', { cookie: 'session=user' }, { cookie: 'session=admin' }, [401, 403, 200]],
       ['bearer', { authorization: 'Bearer user' }, { authorization: password }, [401, 401, 200]],
-    ])('admits only the administrator with the %s set-up', async (kind, user, administrator, expected) => {
+    ])('admits only the administrator with the %s setup', async (kind, user, administrator, expected) => {
       const own = await start([auth.AuthModule, load(`./${kind}-page`)['locksPage'] as Type], globalGuards);
       try {
         for (const path of ['locks', 'locks/overview']) {

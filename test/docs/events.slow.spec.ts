@@ -13,7 +13,7 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres } from '../support/servers/shared-server';
 import { metadataOf, tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
-import { impatient } from './impatient';
+import { withoutWaitTimes } from './without-wait-times';
 import { loaderOf } from './page';
 
 const PAGE = 'docs/guides/events.md';
@@ -25,7 +25,7 @@ function sendDeposit(channel: Channel, id: number | string): void {
 }
 
 describe('the page about events', () => {
-  const load = loaderOf(PAGE, {}, impatient);
+  const load = loaderOf(PAGE, {}, withoutWaitTimes);
   const consume = load('./consumer')['consume'] as (module: Type, url: string) => Promise<INestMicroservice>;
 
   beforeAll(() => void Logger.overrideLogger(false));
@@ -140,7 +140,7 @@ describe('the page about events', () => {
     expect(stored).toEqual([1, 2, 3]);
   });
 
-  it('books each deposit once, through a shut-down and an outage', async () => {
+  it('books each deposit once, through a shutdown and an outage', async () => {
     const rabbitmq = await (broker ??= startRabbitmq());
     const [redis, postgres] = [await startRedis(), await sharedPostgres()];
     const { App, dataSource, balances } = await setUp(redis.url, postgres.url, { ttl: 1_000 });

@@ -35,17 +35,17 @@ describe('the idempotent order endpoint', () => {
 
   it('makes one purchase of an order that both servers get repeatedly', async () => {
     const answers = await Promise.all(
-      Array.from({ length: BUYERS }, (_, number) => post(number, 'same wish', { stockId: 1, quantity: 2 })),
+      Array.from({ length: BUYERS }, (_, number) => post(number, 'same order', { stockId: 1, quantity: 2 })),
     );
     expect(new Set(answers.map(({ status, id }) => `${status} ${id}`)).size).toBe(1);
-    expect(answers[0]).toMatchObject({ status: 201, requestId: 'same wish', quantity: 2 });
+    expect(answers[0]).toMatchObject({ status: 201, requestId: 'same order', quantity: 2 });
     expect(await left(1)).toBe(ITEMS - 2);
   });
 
   it('sells no more than there is when the orders differ', async () => {
     const answers = await Promise.all(
       Array.from({ length: BUYERS }, (_, number) =>
-        post(number, `wish ${number}`, { stockId: 2, quantity: 1 }),
+        post(number, `order ${number}`, { stockId: 2, quantity: 1 }),
       ),
     );
     expect(answers.filter(({ status }) => status === 201)).toHaveLength(ITEMS);

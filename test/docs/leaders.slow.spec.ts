@@ -34,7 +34,7 @@ describe('the page about leaders', () => {
     await postgres.stop();
   });
 
-  it('shows a loop that ends with the shut-down', async () => {
+  it('shows a loop that ends with the shutdown', async () => {
     const TenantPollers = load('./tenant-pollers')['TenantPollers'] as new (locks: LockService) => {
       start(tenant: string, poll: () => Promise<void>): Promise<void>;
     };

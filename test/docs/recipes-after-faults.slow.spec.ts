@@ -12,7 +12,7 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 import { fileOf, tablesOf } from './additions';
 import { BadDay, FAULTS } from './bad-day';
-import { impatient } from './impatient';
+import { withoutWaitTimes } from './without-wait-times';
 import { loaderOf } from './page';
 import { addedToReadme, README } from './readme-module';
 
@@ -21,7 +21,7 @@ const FOR_ALL = ['reservation', 'repeated-requests', 'upload', 'queues', 'batche
 );
 /** These two rule out `typeormLock()`. */
 const PAGES = [...FOR_ALL, 'docs/guides/long-work.md', 'docs/guides/limits.md'];
-const load = loaderOf([...PAGES, README], {}, impatient);
+const load = loaderOf([...PAGES, README], {}, withoutWaitTimes);
 const environment = { ...process.env };
 
 type Methods = Record<string, (...args: unknown[]) => Promise<unknown>>;

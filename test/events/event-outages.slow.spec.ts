@@ -182,7 +182,7 @@ describe('events on PostgreSQL', () => {
     expect(handled).toEqual([0]);
   });
 
-  it('finish their backlog at a shut-down, before the data source is destroyed', async () => {
+  it('finish their backlog at a shutdown, before the data source is destroyed', async () => {
     const app = await onTypeorm();
     app.get(Accounts).work = () => app.get(DataSource).query('SELECT pg_sleep(0.1)');
     void emitAll(app, randomUUID(), upTo(16));

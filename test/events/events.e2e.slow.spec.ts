@@ -81,7 +81,7 @@ describe('two consumers of RabbitMQ, with 80 events of one account', () => {
 
   // The scenes of a test run side by side, because each takes eight seconds.
 
-  it('handle all through a backlog, an outage of Redis, and a shut-down with manual acknowledgement', async () => {
+  it('handle all through a backlog, an outage of Redis, and a shutdown with manual acknowledgement', async () => {
     const outage = async (_: unknown, redis: RedisServer, story: () => string): Promise<void> => {
       await redis.kill();
       const killedAt = Date.now();

@@ -44,7 +44,7 @@ export interface WorkerSubject {
 /** `stop` lets calls finish before the process ends. `leave` shuts it down while they run. */
 export type WorkerCommand = 'stop' | 'leave';
 
-/** Milliseconds. It is longer than the checker's patience, which so finds waiters that the lock forgot. */
+/** Milliseconds. It is longer than the checker's `maxIdleTime`, which so finds waiters that the lock forgot. */
 const LONG_WAIT = 15_000;
 
 export interface CallerParts {

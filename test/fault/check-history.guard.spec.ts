@@ -14,7 +14,7 @@ const PROMISES: Promises = {
   order: 'strict',
   fencing: true,
   deadHolder: 'keeps its lease',
-  patience: 3_000,
+  maxIdleTime: 3_000,
   aftermath: 2_000,
   answer: 1_000,
   excuses: {
@@ -151,7 +151,7 @@ describe('the checker', () => {
       given.fault('cut', 100, 101, 'w1');
       given.invoke('w1', 0).grant(10_000, 10).hold(10_500, 1_000).release(11_000);
       given.invoke('w2', 9_000).grant(10_600, 11).release(10_700);
-      expect(broken({ excuses, order: 'none', patience: 20_000 })).toEqual(['exclusion']);
+      expect(broken({ excuses, order: 'none', maxIdleTime: 20_000 })).toEqual(['exclusion']);
     });
 
     it('rejects two holders if the fault hit the second during the first hold', () => {
@@ -276,7 +276,7 @@ describe('the checker', () => {
       given.fault('failover', 10, 900);
       given.invoke('w2', 950).grant(1_000, 100).release(1_010);
       given.invoke('w1', 0).grant(4_000, 3).release(4_010);
-      expect(broken({ excuses, order: 'none', patience: 10_000 })).toEqual(['tokens']);
+      expect(broken({ excuses, order: 'none', maxIdleTime: 10_000 })).toEqual(['tokens']);
     });
 
     it('rejects a token if the strategy has none', () => {
@@ -473,7 +473,7 @@ describe('the checker', () => {
       given.fault('silence', 10, 2_500, 'w1');
       given.invoke('w1', 0).grant(6_000, 10, 0).lose(6_001).release(6_002, 0);
       given.invoke('w1', 1).grant(7_000, 11, 100).lose(7_101).release(7_102, 0);
-      expect(broken({ order: 'none', patience: 10_000 })).toEqual([]);
+      expect(broken({ order: 'none', maxIdleTime: 10_000 })).toEqual([]);
     });
 
     it('accepts a loss during a fault, or right after it', () => {
@@ -488,10 +488,10 @@ describe('the checker', () => {
   describe('of errors', () => {
     it('rejects busy before the wait time is over', () => {
       given.invoke('w1', 0).reject(9_000);
-      expect(broken({ patience: 10_000 })).toEqual(['errors']);
+      expect(broken({ maxIdleTime: 10_000 })).toEqual(['errors']);
       given = new GivenHistory();
       given.invoke('w1', 0).reject(10_001);
-      expect(broken({ patience: 20_000 })).toEqual([]);
+      expect(broken({ maxIdleTime: 20_000 })).toEqual([]);
     });
 
     it('rejects busy after an endless wait', () => {
@@ -542,7 +542,7 @@ describe('the checker', () => {
       given.invoke('w1', 7_010).reject(7_020, 'LOCK_UNAVAILABLE');
       given.fault('move-slot', 9_000, 9_001);
       given.invoke('w1', 9_400, { waitTime: 0 }).reject(9_470, 'LOCK_UNAVAILABLE');
-      expect(broken({ patience: 10_000 })).toEqual(['errors', 'errors', 'errors']);
+      expect(broken({ maxIdleTime: 10_000 })).toEqual(['errors', 'errors', 'errors']);
     });
 
     it('rejects an error that the lock does not have', () => {

@@ -31,9 +31,9 @@ export interface Promises {
   readonly deadHolder: DeadHolder;
   /**
    * Milliseconds that a lock may stay free while a call waits. It is far below the wait times of a round, so that it finds
-   * a waiter that only its time-out saves.
+   * a waiter that only its timeout saves.
    */
-  readonly patience: number;
+  readonly maxIdleTime: number;
   /** Milliseconds after a fault in which calls may still fail as unavailable, and leases may be lost. */
   readonly aftermath: number;
   /** Milliseconds after which a non-waiting call fails if the store doesn't answer. */
@@ -337,7 +337,7 @@ export function checkProgress(history: History, promises: Promises): Violation[]
   const suspicious = history.calls.filter((call) => {
     const until = settledAt(call);
     return (
-      until === undefined || until - call.invokedAt > microsecondsOf(Math.min(LATEST, promises.patience))
+      until === undefined || until - call.invokedAt > microsecondsOf(Math.min(LATEST, promises.maxIdleTime))
     );
   });
   if (suspicious.length === 0) return [];
@@ -370,12 +370,12 @@ function idle(
   held: readonly Span[],
   standstill: readonly Span[],
   { endedAt }: History,
-  { patience }: Promises,
+  { maxIdleTime }: Promises,
 ): Violation[] {
   const until = settledAt(call) ?? endedAt;
   const free = gaps({ from: call.invokedAt, to: until }, held).map((gap) => uncovered(gap, standstill));
   const gap = Math.max(0, ...free);
-  if (gap <= microsecondsOf(patience)) return [];
+  if (gap <= microsecondsOf(maxIdleTime)) return [];
   return [
     {
       broken: 'progress',
@@ -414,12 +414,12 @@ const SAME = 20;
 export function checkRenewal({ calls, faults }: History, { aftermath }: Promises): Violation[] {
   const kinds = disturbing(faults);
   return calls.flatMap((call) => {
-    const { lapsedAt, grantedAt, process } = call;
-    if (lapsedAt === undefined || grantedAt === undefined) return [];
-    if (excused(faults, kinds, process, spentSince(call, lapsedAt) - microsecondsOf(aftermath), lapsedAt))
+    const { expiredAt, grantedAt, process } = call;
+    if (expiredAt === undefined || grantedAt === undefined) return [];
+    if (excused(faults, kinds, process, spentSince(call, expiredAt) - microsecondsOf(aftermath), expiredAt))
       return [];
     const says = `${call.id} lost "${call.key}" though nothing had happened`;
-    return [{ broken: 'renewal', says, calls: [call], from: call.invokedAt, to: lapsedAt }];
+    return [{ broken: 'renewal', says, calls: [call], from: call.invokedAt, to: expiredAt }];
   });
 }
 
@@ -427,10 +427,10 @@ export function checkRenewal({ calls, faults }: History, { aftermath }: Promises
  * When the expired lease began: at its last renewal. If it was never renewed, at the call, because the time that the command
  * and its answer take shortens the lease.
  */
-function spentSince({ claims, invokedAt, longestLease }: Call, lapsedAt: Moment): Moment {
+function spentSince({ claims, invokedAt, longestLease }: Call, expiredAt: Moment): Moment {
   const ends = claims.map(({ until }) => until);
   const isRenewed = Math.max(...ends) - Math.min(...ends) > microsecondsOf(SAME);
-  return isRenewed ? Math.max(invokedAt, lapsedAt - longestLease) : invokedAt;
+  return isRenewed ? Math.max(invokedAt, expiredAt - longestLease) : invokedAt;
 }
 
 /** Milliseconds by which a timer may be early: it counts whole ones. */

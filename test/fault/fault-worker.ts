@@ -4,7 +4,7 @@ import { Arrivals, Caller, type WorkerCommand, type WorkerPlan, type WorkerSubje
 import { HistoryRecorder, watchForStalls } from './history-recorder';
 import { RECIPES } from './subjects/recipes';
 
-const SHUTDOWN_PATIENCE = 10_000;
+const MAX_SHUTDOWN_MS = 10_000;
 
 /** A process that takes locks all the time, and records what happens. */
 async function main(plan: WorkerPlan): Promise<void> {
@@ -32,7 +32,7 @@ async function main(plan: WorkerPlan): Promise<void> {
   await Promise.race([over, leaves]);
   strategy.rejectWaiters?.();
   // Calls that hold a lock may finish.
-  await Promise.race([over, new Promise((resolve) => setTimeout(resolve, SHUTDOWN_PATIENCE).unref())]);
+  await Promise.race([over, new Promise((resolve) => setTimeout(resolve, MAX_SHUTDOWN_MS).unref())]);
   await (locks ?? strategy).close?.();
   await setup.dispose?.();
   unwatch();

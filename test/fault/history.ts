@@ -109,7 +109,7 @@ export interface Call {
   readonly isCommitted: boolean;
   readonly lostAt?: Moment;
   /** When an event first showed that its lease had expired. */
-  readonly lapsedAt?: Moment;
+  readonly expiredAt?: Moment;
   /** When its process was killed, if that ended the call. */
   readonly killedAt?: Moment;
 }
@@ -265,7 +265,7 @@ function callOf(
     endBegunAt: release?.at,
     isCommitted: find('committed') !== undefined,
     lostAt: find('lost')?.at,
-    lapsedAt: steps.find((step) => step.is === 'lost' || ('remaining' in step && step.remaining === 0))?.at,
+    expiredAt: steps.find((step) => step.is === 'lost' || ('remaining' in step && step.remaining === 0))?.at,
     killedAt: isOver ? undefined : killedAt(invoke.process, invoke.life),
   };
 }

@@ -2,7 +2,7 @@ import type { Violation } from './check-history';
 import { type PlannedFault, printSchedule } from './fault-schedule';
 import type { Call, FaultRecord, History, Moment } from './history';
 
-export interface RoundFacts {
+export interface RoundResult {
   readonly subject: string;
   readonly seed: number;
   readonly schedule: readonly PlannedFault[];
@@ -22,30 +22,30 @@ const MAX_NAMED = 30;
 
 /** The result of a round. */
 export class RoundReport {
-  constructor(readonly facts: RoundFacts) {}
+  constructor(readonly result: RoundResult) {}
 
   get violations(): readonly Violation[] {
-    return this.facts.violations;
+    return this.result.violations;
   }
 
   get grants(): number {
-    return this.facts.history.calls.filter(({ claims }) => claims.length > 0).length;
+    return this.result.history.calls.filter(({ claims }) => claims.length > 0).length;
   }
 
   /** How often each kind of fault happened, including stalls of the machine. */
   get faults(): ReadonlyMap<string, number> {
-    return countBy(this.facts.history.faults.map(({ kind }) => kind));
+    return countBy(this.result.history.faults.map(({ kind }) => kind));
   }
 
   /** How often each error happened, by its code. */
   get errors(): ReadonlyMap<string, number> {
-    return countBy(this.facts.history.calls.flatMap(({ rejected }) => rejected?.code ?? []));
+    return countBy(this.result.history.calls.flatMap(({ rejected }) => rejected?.code ?? []));
   }
 
   /** @throws {Error} a promise was broken, or the round had too few grants or faults to prove anything. */
   assertKept(): void {
     if (this.violations.length > 0) throw new Error(this.print());
-    const { subject, seed, schedule, history } = this.facts;
+    const { subject, seed, schedule, history } = this.result;
     const happened = history.faults.filter(({ kind }) => kind !== 'stall').length;
     if (happened !== schedule.length || this.grants < MIN_GRANTS) {
       throw new Error(
@@ -55,7 +55,7 @@ export class RoundReport {
   }
 
   print(): string {
-    const { subject, seed, schedule, history, historyFile, violations } = this.facts;
+    const { subject, seed, schedule, history, historyFile, violations } = this.result;
     return [
       `${subject}, seed ${seed}: ${violations.length} promises broken in ${this.grants} grants.`,
       `Planned faults, in milliseconds from the start of the round:\n${printSchedule(schedule)}`,

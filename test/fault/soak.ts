@@ -97,7 +97,7 @@ function subjectOf(name: string): FaultSubject {
 
 function add(total: Figures, report: RoundReport): void {
   total.rounds += 1;
-  total.calls += report.facts.history.calls.length;
+  total.calls += report.result.history.calls.length;
   total.grants += report.grants;
   for (const [kind, count] of report.faults) total.faults.set(kind, (total.faults.get(kind) ?? 0) + count);
   for (const [code, count] of report.errors) total.errors.set(code, (total.errors.get(code) ?? 0) + count);

@@ -9,7 +9,7 @@ import { startRedis } from '../support/servers/redis-server';
 import { sharedMysql, sharedPostgres, type SharedServer } from '../support/servers/shared-server';
 
 const WORKER = compiledWorker(join(__dirname, 'job-records.worker.ts'));
-const PATIENCE = 60_000;
+const MAX_WAIT_MS = 60_000;
 const HOUR = 3_600_000;
 
 class Server {
@@ -26,13 +26,13 @@ class Server {
   }
 
   loaded(): Promise<void> {
-    return eventually('it is loaded', () => this.told('loaded').length > 0, PATIENCE);
+    return eventually('it is loaded', () => this.told('loaded').length > 0, MAX_WAIT_MS);
   }
 
   async ask<T>(order: string): Promise<T> {
     const before = this.told(order).length;
     this.process.send(order);
-    await eventually(`the answer to ${order}`, () => this.told(order).length > before, PATIENCE);
+    await eventually(`the answer to ${order}`, () => this.told(order).length > before, MAX_WAIT_MS);
     return this.told(order)[before] as T;
   }
 
@@ -44,7 +44,7 @@ class Server {
       const matching = jobs.filter(({ key, lastRun }) => outcomes[key]?.test(lastRun?.outcome ?? 'none'));
       return matching.length === Object.keys(outcomes).length;
     };
-    await eventually(`the outcomes of ${Object.keys(outcomes).join()}`, hasThem, PATIENCE);
+    await eventually(`the outcomes of ${Object.keys(outcomes).join()}`, hasThem, MAX_WAIT_MS);
     return jobs;
   }
 
@@ -117,6 +117,6 @@ describe('servers that start after the only one was killed', () => {
       expect(monitor.printed).not.toContain('declined');
       expect(servers.flatMap((server) => server.told('runs'))).toEqual(['settle']);
     },
-    5 * PATIENCE,
+    5 * MAX_WAIT_MS,
   );
 });

@@ -451,7 +451,7 @@ describe('the record of a job', () => {
     expect(warnings()).toHaveLength(1);
   });
 
-  it('lets the start, the job and the shut-down go on while its store hangs', async () => {
+  it('lets the start, the job and the shutdown go on while its store hangs', async () => {
     const { store, startJob } = openStore();
     jest.spyOn(store, 'read').mockReturnValue(new Promise(() => undefined));
     const app = await startJob(job(nightly()));
@@ -485,7 +485,7 @@ describe('the record of a job', () => {
     expect(atClose).toContain('succeeded');
   });
 
-  it('says interrupted for a run that outlasts the shut-down', async () => {
+  it('says interrupted for a run that outlasts the shutdown', async () => {
     const Job = job(nightly(), {}, () => gate().passed);
     const app = await startOn({ strategy: () => locks.nextStrategy(), shutdownTimeout: 0 }, Job);
     await passUntil(10, '02:00');
@@ -721,7 +721,7 @@ describe('catchUp', () => {
     expect(runs).toEqual(['10T03:10']);
   });
 
-  it('runs nothing during a shut-down', async () => {
+  it('runs nothing during a shutdown', async () => {
     const hook = gate();
     const app = await start(Nightly(), { provide: 'slow', useValue: { onModuleDestroy: () => hook.passed } });
     locks.makeUnavailable();

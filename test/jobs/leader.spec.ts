@@ -139,7 +139,7 @@ describe('@Leader', () => {
       expect(seen).toEqual([true]);
     });
 
-    it('hands over at the shut-down, once the method has cleaned up', async () => {
+    it('hands over at the shutdown, once the method has cleaned up', async () => {
       const story: string[] = [];
       const lasting = { defaults: { ttl: '1h', holdAtLeast: '1h' }, shutdownTimeout: '1h' };
       const first = await start(onDatabase(lasting), async (signal) => {
@@ -213,7 +213,7 @@ describe('@Leader', () => {
       expect(tokens[1]).toBeGreaterThan(Number(tokens[0]));
     });
 
-    it('gives up on a method that ignores its signal, after a loss and at the shut-down', async () => {
+    it('gives up on a method that ignores its signal, after a loss and at the shutdown', async () => {
       const settings = { shutdownTimeout: 50, defaults: { ttl: '1h' } };
       const first = await start(onDatabase(settings), () => new Promise(() => undefined));
       await untilTerm(first);

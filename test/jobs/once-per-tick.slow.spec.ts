@@ -223,7 +223,7 @@ describe('a job with oncePerTick', () => {
     expect(runs).toHaveLength(1);
   });
 
-  it('runs the tick that it claims during a shut-down', async () => {
+  it('runs the tick that it claims during a shutdown', async () => {
     const acquire = store.acquire.bind(store);
     const answer = gate();
     jest
@@ -517,7 +517,7 @@ describe('a job with oncePerTick, while the store is unavailable', () => {
     expect(runs).toHaveLength(1);
   });
 
-  it('stops trying at the shut-down, and reports the tick', async () => {
+  it('stops trying at the shutdown, and reports the tick', async () => {
     const app = await start([job(HOURLY)]);
     const events = eventsOf(app);
     await pass(3_000);
@@ -588,7 +588,7 @@ describe.each([
     expect([runs, lostTicks().length]).toEqual([[], 1]);
   });
 
-  it('gives up at the shut-down, and says so', async () => {
+  it('gives up at the shutdown, and says so', async () => {
     const app = await start([job(HOURLY)]);
     await pass(3_000);
     jest.useRealTimers();

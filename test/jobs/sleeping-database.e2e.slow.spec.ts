@@ -12,7 +12,7 @@ const WORKER = compiledWorker(join(__dirname, 'sleeping-database.worker.ts'));
 /** Two full hours in a row. They are random, because the database may have the claims of an earlier test. */
 const FIRST_HOUR = randomInt(500_000, 600_000);
 const TICKS = [FIRST_HOUR, FIRST_HOUR + 1].map((hour) => hour * 3_600_000);
-const PATIENCE = 60_000;
+const MAX_WAIT_MS = 60_000;
 
 describe('three servers whose database sleeps between the ticks', () => {
   let database: SharedServer | undefined;
@@ -50,7 +50,7 @@ describe('three servers whose database sleeps between the ticks', () => {
       const untilAll = (what: string, tick?: number): Promise<unknown> => {
         const has = (server: ChildProcess): boolean =>
           all(what).some((report) => report.server === server && (!tick || report.tick === tick));
-        return eventually(`all servers report "${what}"`, () => servers.every(has), PATIENCE);
+        return eventually(`all servers report "${what}"`, () => servers.every(has), MAX_WAIT_MS);
       };
       await untilAll('ready');
 
@@ -62,11 +62,11 @@ describe('three servers whose database sleeps between the ticks', () => {
         await untilAll('unanswered', tick);
         proxy.speakAgain();
         await untilAll('answered', tick);
-        await eventually('the run has ended', () => all('released').length > earlier, PATIENCE);
+        await eventually('the run has ended', () => all('released').length > earlier, MAX_WAIT_MS);
       }
 
       expect(all('runs').map(({ tick }) => tick)).toEqual(TICKS);
     },
-    5 * PATIENCE,
+    5 * MAX_WAIT_MS,
   );
 });

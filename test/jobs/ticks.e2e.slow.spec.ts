@@ -10,7 +10,7 @@ import { openDataSource } from '../support/typeorm/lock-data-source';
 const WORKER = compiledWorker(join(__dirname, 'ticks.worker.ts'));
 /** For a longer run: `TICKS=60 npx jest test/jobs/ticks --silent=false`. */
 const TICKS = Number(process.env['TICKS'] ?? 6);
-const PATIENCE = 60_000 + TICKS * 1_000;
+const MAX_WAIT_MS = 60_000 + TICKS * 1_000;
 
 class Server {
   readonly process: ChildProcess;
@@ -29,7 +29,7 @@ class Server {
   async finish(): Promise<void> {
     this.process.send('stop');
     const isIdle = (): boolean => this.count('fires') === this.count('released', 'skipped', 'unavailable');
-    await eventually('the last tick has ended', () => this.count('stop') > 0 && isIdle(), PATIENCE);
+    await eventually('the last tick has ended', () => this.count('stop') > 0 && isIdle(), MAX_WAIT_MS);
     await this.kill();
   }
 
@@ -72,13 +72,13 @@ describe('three servers with skewed clocks, of which the earliest is killed', ()
             reports.filter(([what]) => what === 'fires').map(([, tick]) => tick),
           ),
         ).size;
-      await eventually('all are ready', () => total('ready') === 3, PATIENCE);
+      await eventually('all are ready', () => total('ready') === 3, MAX_WAIT_MS);
 
       for (const server of servers) server.process.send('start');
-      await eventually('half of the ticks', () => earliest.count('fires') >= TICKS / 2 - 1, PATIENCE);
+      await eventually('half of the ticks', () => earliest.count('fires') >= TICKS / 2 - 1, MAX_WAIT_MS);
       await earliest.finish();
       const before = ticks();
-      await eventually('the other ticks', () => ticks() >= Math.max(TICKS, before + 1), PATIENCE);
+      await eventually('the other ticks', () => ticks() >= Math.max(TICKS, before + 1), MAX_WAIT_MS);
       await Promise.all(others.map((server) => server.finish()));
 
       if (process.env['TICKS'])
@@ -89,6 +89,6 @@ describe('three servers with skewed clocks, of which the earliest is killed', ()
       expect(total('runs') + total('busy')).toBeLessThanOrEqual(ticks());
       expect(total('runs') + total('busy') + total('unavailable')).toBeGreaterThanOrEqual(ticks());
     },
-    3 * PATIENCE,
+    3 * MAX_WAIT_MS,
   );
 });

@@ -13,7 +13,7 @@ const STATE = 'lock:{stock:1}';
 const SLOT = new Command('get', [STATE]).getSlot() ?? 0;
 
 /** No lease is renewed or swept during a test. */
-const PATIENT = request({ ttl: 600_000, waitTime: 90_000 });
+const LONG_WAIT = request({ ttl: 600_000, waitTime: 90_000 });
 
 const locks = new RedisLocks(() => ({ replicas: 0 }));
 const cleanUps: (() => Promise<unknown>)[] = [];
@@ -48,8 +48,8 @@ it('stores the grant of a waiter on the former master', async () => {
   await untilSays(former, /state=online/, 'INFO', 'replication');
   const front = await proxyOf(former);
   const options = addressOf(front);
-  const held = await (await locks.connected({ options })).acquire(PATIENT);
-  const waiting = (await locks.connected({ options })).acquire(PATIENT);
+  const held = await (await locks.connected({ options })).acquire(LONG_WAIT);
+  const waiting = (await locks.connected({ options })).acquire(LONG_WAIT);
   await untilSays(next, /^1$/, 'ZCARD', `${STATE}:queue`);
 
   await former.ask('FAILOVER');
@@ -73,8 +73,8 @@ it("stores the grant of a waiter that hears late of a Cluster's failover", async
     isLate && address.endsWith(`:${next.port}`) ? { host: former.host, port: former.port } : null;
   const connected = (options: ClusterOptions) =>
     locks.connected({ client: new Cluster([...cluster.nodes], { ...options, lazyConnect: true }) });
-  const held = await (await connected({})).acquire(PATIENT);
-  const waiting = (await connected({ natMap })).acquire(PATIENT);
+  const held = await (await connected({})).acquire(LONG_WAIT);
+  const waiting = (await connected({ natMap })).acquire(LONG_WAIT);
   await untilSays(former, /^1$/, 'ZCARD', `${STATE}:queue`);
 
   isLate = true;
@@ -100,12 +100,12 @@ it('lets a call wait that replaces the only waiter of a moving slot', async () =
   const cluster = forThisTest(await startRedisCluster());
   const client = new Cluster([...cluster.nodes], { lazyConnect: true });
   const source = await cluster.serverOf(SLOT);
-  const held = await (await locks.connected({ client })).acquire(PATIENT);
+  const held = await (await locks.connected({ client })).acquire(LONG_WAIT);
   const other = await locks.connected({ client });
   const first = new AbortController();
   const second = other
-    .acquire({ ...PATIENT, signal: first.signal })
-    .catch(() => other.acquire(PATIENT))
+    .acquire({ ...LONG_WAIT, signal: first.signal })
+    .catch(() => other.acquire(LONG_WAIT))
     .then(() => 'granted', String);
   await untilSays(source, /^1$/, 'ZCARD', `${STATE}:queue`);
 
@@ -136,7 +136,7 @@ it.each(['options', 'client'])(
 
     const master = await trio.master();
     await untilSays(master, /inbox/, 'PUBSUB', 'SHARDCHANNELS');
-    const { token } = await lock.acquire(PATIENT);
+    const { token } = await lock.acquire(LONG_WAIT);
     expect(await master.ask('GET', STATE)).toContain(String(token));
   },
   240_000,
@@ -155,7 +155,7 @@ it('keeps its locks when all nodes of a Cluster get new addresses', async () => 
   const lock = await locks.connected({
     client: new Cluster([addressOf(seed)], { lazyConnect: true, natMap }),
   });
-  const held = await lock.acquire(PATIENT);
+  const held = await lock.acquire(LONG_WAIT);
 
   await Promise.all(servers.map(giveAddress));
   seed.leadTo({ host: '127.0.0.1', port: await freePort() });
@@ -174,5 +174,5 @@ it('keeps its locks when all nodes of a Cluster get new addresses', async () => 
   seed.leadTo(servers[0]);
 
   await eventually('the holder can extend', canExtend);
-  await expect(lock.acquire({ ...PATIENT, key: 'stock:2' })).resolves.toBeDefined();
+  await expect(lock.acquire({ ...LONG_WAIT, key: 'stock:2' })).resolves.toBeDefined();
 });

@@ -24,7 +24,7 @@ describe('a Redis that evicts keys', () => {
       await server.ask('SET', `cache:${key}`, 'x'.repeat(250_000), 'EX', '600');
   }
 
-  it('stops the start with an error that names the way out', async () => {
+  it('stops the start with an error that names the cure', async () => {
     await setPolicy('volatile-lru');
     const starting = start(redisLock({ url: server.url }));
     await expect(starting).rejects.toBeInstanceOf(LockConfigurationError);

@@ -36,9 +36,9 @@ export async function lockOnce(strategy: LockStrategy, key = 'stock:1'): Promise
 
 /** The lease outlasts the wait, so only a message can bring the waiter its lock. */
 export async function handOff(holder: LockStrategy, waiter: LockStrategy, key = 'stock:1'): Promise<void> {
-  const wish = request({ key, ttl: 600_000 });
-  const held = await holder.acquire(wish);
-  const waiting = waiter.acquire(wish);
+  const wanted = request({ key, ttl: 600_000 });
+  const held = await holder.acquire(wanted);
+  const waiting = waiter.acquire(wanted);
   await eventually('it waits', async () => (await holder.inspect?.(key))?.waiters.length === 1);
   await held.release();
   expect(await holder.inspect?.(key)).toMatchObject({ held: true, waiters: [] });

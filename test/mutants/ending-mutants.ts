@@ -23,7 +23,7 @@ export const ENDING_MUTANTS: readonly Mutant[] = [
   endingThat(
     'goes on after the server has rolled back',
     ['transactions/state/transaction-ending', 'transaction.fail(loss);', 'this.loss = undefined;'],
-    ['MariaDB', 'stores no credit after a caught lock time-out'],
+    ['MariaDB', 'stores no credit after a caught lock timeout'],
   ),
   endingThat(
     'does not ask the database after a failed statement',

@@ -62,7 +62,7 @@ export const INJECTED_MUTANTS: readonly Mutant[] = [
     test(SETTINGS, 'ends with its transaction, as without'),
   ),
   layerThat(
-    'with an injected client, shows a local setting to a guest',
+    'with an injected client, shows a local setting to interleaved work',
     [
       'transactions/tenants/transaction-settings',
       'await values.apply(level);\n      if (!(await',

@@ -53,12 +53,12 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     'reuses a connection after a failed end hook',
     ['data-layers/typeorm/pool/end-hook-connection', 'if (this.isUnclean) this', 'if (false) this'],
-    test('typeorm/tenants/clean-up.guard', 'is not reused after a failed'),
+    test('typeorm/tenants/cleanup.guard', 'is not reused after a failed'),
   ),
   layerThat(
     'releases a lent connection',
     ['data-layers/typeorm/pool/end-hook-connection', 'if (this.loans > 0) return undefined;', ''],
-    test('typeorm/tenants/clean-up.guard', 'stays out of the pool while un-awaited work'),
+    test('typeorm/tenants/cleanup.guard', 'stays out of the pool while un-awaited work'),
   ),
   layerThat(
     'keeps an aborted waiter in the queue of the reserve',
@@ -73,7 +73,7 @@ export const LAYER_MUTANTS: readonly Mutant[] = [
   layerThat(
     "releases a runner outside its caller's context",
     ['data-layers/typeorm/pool/connection-checkouts', 'context.runInAsyncScope(', '((work) => work())('],
-    test('typeorm/tenants/clean-up.guard', "is released in its caller's context"),
+    test('typeorm/tenants/cleanup.guard', "is released in its caller's context"),
   ),
   layerThat(
     'lets a wrapped copy join',

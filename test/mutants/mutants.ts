@@ -15,7 +15,7 @@ export interface Edit {
 
 export interface NamedTest {
   readonly file: string;
-  /** The end of the titles around it, for a test that runs in several set-ups. */
+  /** The end of the titles around it, for a test that runs in several setups. */
   readonly within?: string;
   /** The beginning of its title. */
   readonly title: string;

@@ -1,6 +1,6 @@
 import type { Mutant } from './mutants';
 
-/** Takes one rule out of the tree of calls. Its test runs in one set-up. */
+/** Takes one rule out of the tree of calls. Its test runs in one setup. */
 function without(
   name: string,
   edit: readonly [string, string, string],
@@ -81,7 +81,7 @@ export const TREE_MUTANTS: readonly Mutant[] = [
     /deep equality|beside it/,
   ),
   without(
-    'undoes the write of a guest in silence',
+    'undoes the write of interleaved work in silence',
     ['transactions/state/savepoint-stack', ' || each.harmsOthers', ''],
     'the call fails when a rollback undoes the write',
     /resolved instead of rejected/,

@@ -24,7 +24,7 @@ type ModuleOptions = Parameters<typeof LockModule.forRoot>[0];
 const POOL_SIZE = 3;
 const PASSWORD = 'hunter2-of-the-shop';
 /** Long enough for a busy machine. */
-const PATIENT = { timeout: 10_000 };
+const LONG_TIMEOUT = { timeout: 10_000 };
 
 let redis: SharedServer;
 
@@ -106,7 +106,7 @@ describeOnSql('LockHealthIndicator', (scene) => {
 
     it('is up while the pool is full, and down only while the database is silent', async () => {
       await fillPool();
-      expect(await check(PATIENT)).toMatchObject({ status: 'up' });
+      expect(await check(LONG_TIMEOUT)).toMatchObject({ status: 'up' });
       proxy.fallSilent();
       cleanUps.push(() => proxy.speakAgain());
       expect(await check()).toMatchObject(down);
@@ -138,7 +138,7 @@ describeOnSql('LockHealthIndicator', (scene) => {
     const [held, done] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
     const call = app.get(LockService).run('stock:1', () => (held.resolve(), done.promise));
     await held.promise;
-    const result = await check(PATIENT).finally(() => done.resolve());
+    const result = await check(LONG_TIMEOUT).finally(() => done.resolve());
     await call;
     expect(result).toMatchObject({ status: 'up' });
   });
@@ -154,7 +154,7 @@ describeOnSql('LockHealthIndicator', (scene) => {
   it('is down if the database responds, but typeormLock() can take no lock', async () => {
     await start({ strategy: typeormLock() });
     await query(scene.url, 'DROP TABLE distributed_lock');
-    expect(await check(PATIENT)).toMatchObject({
+    expect(await check(LONG_TIMEOUT)).toMatchObject({
       status: 'down',
       default: expect.stringContaining('distributed_lock') as string,
     });
@@ -172,12 +172,12 @@ describeOnSql('LockHealthIndicator', (scene) => {
       manualInitialization: true,
     });
     await start(withRedis(), [reports, { module: class ReportsModule {}, providers: [Reports] }]);
-    expect(await check(PATIENT)).toMatchObject({ status: 'up' });
+    expect(await check(LONG_TIMEOUT)).toMatchObject({ status: 'up' });
   });
 
   it('leaves out the database of transactions if it is asked for one strategy', async () => {
     await start(withRedis());
-    expect(Object.keys(await check({ ...PATIENT, strategy: 'default' })).sort()).toEqual([
+    expect(Object.keys(await check({ ...LONG_TIMEOUT, strategy: 'default' })).sort()).toEqual([
       'default',
       'status',
     ]);

@@ -43,11 +43,11 @@ const RIGHT: readonly Row[] = [
   [['a promise', 'one value', 'several values'], 'a failed commit', 500, ''],
   [[...COLLECTED, '@Res()'], 'a lost lock', 409, ''],
   [COLLECTED, 'a hang-up', 0, 'debit credit'],
-  [COLLECTED, 'a time-out', 408, 'debit credit'],
-  [STREAMS, 'a time-out', 200, 'debit credit'],
-  [SINGLE, 'a time-out and an error', 408, ''],
-  [['several values'], 'a time-out and an error', 408, '', 'rollback'],
-  [['several values'], 'a time-out and a stall', 408, '', 'rollback'],
+  [COLLECTED, 'a timeout', 408, 'debit credit'],
+  [STREAMS, 'a timeout', 200, 'debit credit'],
+  [SINGLE, 'a timeout and an error', 408, ''],
+  [['several values'], 'a timeout and an error', 408, '', 'rollback'],
+  [['several values'], 'a timeout and a stall', 408, '', 'rollback'],
   [COLLECTED, 'catchError before of()', 200, ''],
   [COLLECTED, 'timeout() inside of()', 408, ''],
 ];
@@ -150,7 +150,7 @@ describe('a file behind take(1)', () => {
 
 describe('a route without a transaction', () => {
   const transfers = (['several values', 'events', 'observe()'] as const).map(
-    (shape) => new Transfer(shape, 'a time-out'),
+    (shape) => new Transfer(shape, 'a timeout'),
   );
 
   const streams = (['events', 'a generator', 'a returned generator'] as const).map(
@@ -160,7 +160,7 @@ describe('a route without a transaction', () => {
   beforeAll(() => start([...transfers, ...streams], { transaction: false }));
   afterAll(() => app.close());
 
-  it.each(transfers)('stops $shape at a time-out, without a warning', async (transfer) => {
+  it.each(transfers)('stops $shape at a timeout, without a warning', async (transfer) => {
     await play(transfer);
     expect([await storedBy(transfer.id), logged(transfer.id)]).toEqual(['debit', []]);
   });

@@ -38,14 +38,14 @@ interface Layer {
 
 const closing = (client: { close(): Promise<void> }): Opened => ({ client, close: () => client.close() });
 const dataSources = { second: 'SECOND' };
-const PATIENT = { maxWait: 60_000, timeout: 60_000 };
+const LONG_TIMEOUT = { maxWait: 60_000, timeout: 60_000 };
 
 const hosted = (name: keyof typeof DATA_LAYERS): Layer => ({
   tokens: [TransactionHost, getTransactionHostToken('second')],
   transactions: clsTransactions,
   open: DATA_LAYERS[name],
   query: (host: TransactionHost, sql) => RAW_QUERIES[name](host.tx, sql),
-  transaction: (host: TransactionHost, work) => host.withTransaction(PATIENT as never, work),
+  transaction: (host: TransactionHost, work) => host.withTransaction(LONG_TIMEOUT as never, work),
 });
 
 const LAYERS: Record<string, Layer> = {
@@ -75,7 +75,7 @@ const LAYERS: Record<string, Layer> = {
     transactions: () => prismaTransactions('FIRST', { dataSources }),
     open: DATA_LAYERS.Prisma,
     query: RAW_QUERIES.Prisma,
-    transaction: (prisma: PrismaClient, work) => prisma.$transaction(work, PATIENT),
+    transaction: (prisma: PrismaClient, work) => prisma.$transaction(work, LONG_TIMEOUT),
   },
   Drizzle: {
     tokens: ['FIRST', 'SECOND'],

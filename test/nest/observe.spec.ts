@@ -338,7 +338,7 @@ describe('other wrappers of a data source', () => {
 });
 
 describe('a provider with an alias, with @nestjs/observe', () => {
-  it('has one leader and one job, which the live page shows', async () => {
+  it('has one leader and one job, which the dashboard shows', async () => {
     let runs = 0;
     @Injectable()
     class Feed {

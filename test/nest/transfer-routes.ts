@@ -45,9 +45,9 @@ export type Ending =
   | 'a failed commit'
   | 'a lost lock'
   | 'a hang-up'
-  | 'a time-out'
-  | 'a time-out and an error'
-  | 'a time-out and a stall'
+  | 'a timeout'
+  | 'a timeout and an error'
+  | 'a timeout and a stall'
   | 'catchError before of()'
   | 'timeout() inside of()'
   | 'take(1) and a stall';

@@ -3,7 +3,7 @@ import { currentLease, LockService } from 'nestjs-distributed-lock';
 import { eventually } from '../support/eventually';
 
 /** Long enough for a busy machine, short enough for a test that fails. */
-const PATIENCE = 8_000;
+const MAX_WAIT_MS = 8_000;
 
 /** Counts the calls inside a locked method. */
 export class Turnstile {
@@ -50,7 +50,7 @@ export async function expectTurns<T>(
     await eventually(
       `${calls} calls wait for "${key}"`,
       async () => (await locks.inspect(key)).waiters.length === calls,
-      PATIENCE,
+      MAX_WAIT_MS,
     );
     expect(turnstile.visits).toBe(before);
   } finally {
@@ -58,8 +58,8 @@ export async function expectTurns<T>(
   }
   const answered = await answers;
   // A message or an event may be answered before its handler has run.
-  await eventually(`${calls} calls were let in`, () => turnstile.visits === before + calls, PATIENCE);
+  await eventually(`${calls} calls were let in`, () => turnstile.visits === before + calls, MAX_WAIT_MS);
   expect(turnstile.intruders).toEqual([]);
-  await eventually('the lock is free again', async () => !(await locks.inspect(key)).held, PATIENCE);
+  await eventually('the lock is free again', async () => !(await locks.inspect(key)).held, MAX_WAIT_MS);
   return answered;
 }

@@ -13,7 +13,7 @@ import { mikroOrmOptions, openSequelize } from '../support/orms/orms';
 import { describeOnDatabases, outcome } from '../support/typeorm/lock-bench';
 
 /** A call that waits this long for its cancelling makes its test time out. */
-const PATIENT = { waitTime: 3_600_000 };
+const LONG_WAIT = { waitTime: 3_600_000 };
 
 describeOnDatabases("a lost call's query", (bench, isPostgres) => {
   let app: OrmApplication;
@@ -29,11 +29,11 @@ describeOnDatabases("a lost call's query", (bench, isPostgres) => {
 
   const OPEN = {
     async Sequelize() {
-      const sequelize = openSequelize(bench.server.url, { pool: { max: 2, acquire: PATIENT.waitTime } });
+      const sequelize = openSequelize(bench.server.url, { pool: { max: 2, acquire: LONG_WAIT.waitTime } });
       query = (sql) => sequelize.query(sql, { type: 'UPDATE' });
       close = () => sequelize.close();
       app = await startWithOrm(
-        { transactions: sequelizeTransactions(PATIENT) },
+        { transactions: sequelizeTransactions(LONG_WAIT) },
         { providers: [{ provide: Sequelize, useValue: sequelize }] },
       );
     },
@@ -42,7 +42,7 @@ describeOnDatabases("a lost call's query", (bench, isPostgres) => {
       query = (sql) => (orm.em as EntityManager).execute(sql);
       close = () => orm.close();
       app = await startWithOrm(
-        { transactions: mikroOrmTransactions(PATIENT) },
+        { transactions: mikroOrmTransactions(LONG_WAIT) },
         { providers: [{ provide: MikroORM, useValue: orm }] },
       );
     },

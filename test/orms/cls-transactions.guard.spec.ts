@@ -331,14 +331,14 @@ describe.each(databasesWith('MySQL'))('clsTransactions on $database', ({ start, 
       expect([await quantity(), warn.mock.calls]).toEqual([0, []]);
     });
 
-    it('warns once of a time-out below the lock', async () => {
+    it('warns once of a timeout below the lock', async () => {
       app = await startApplication((layer = DATA_LAYERS.Prisma(bench.server.url)));
       await app.get(Shop).timeoutBelow();
       await app.get(Shop).timeoutBelow();
       expect(warn.mock.calls).toEqual([[expect.stringContaining('above @DistributedLock()')]]);
     });
 
-    it('obeys a time-out above the lock', async () => {
+    it('obeys a timeout above the lock', async () => {
       const options = { prismaInjectionToken: 'CLIENT', defaultTxOptions: { timeout: 300 } };
       layer = {
         ...DATA_LAYERS.Prisma(bench.server.url),
@@ -349,7 +349,7 @@ describe.each(databasesWith('MySQL'))('clsTransactions on $database', ({ start, 
       expect([await quantity(), warn.mock.calls]).toEqual([1, []]);
     });
 
-    it('takes the time-out of Prisma from its adapter, and the error says how long it was', async () => {
+    it('takes the timeout of Prisma from its adapter, and the error says how long it was', async () => {
       const prisma = DATA_LAYERS.Prisma(bench.server.url);
       const options = { prismaInjectionToken: 'CLIENT', defaultTxOptions: { timeout: 300 } };
       layer = { ...prisma, adapter: new TransactionalAdapterPrisma<PrismaClient>(options) };

@@ -123,7 +123,7 @@ describeOnDatabases('a connection that ends', (bench, isPostgres) => {
         },
         'is closed during the last check': () => Promise.resolve(statements.cause('lose the reply', /./)),
         ...(isPostgres && {
-          'meets its idle time-out': async () => {
+          'meets its idle timeout': async () => {
             const id = await sessionOf();
             await endSession(id, () => db.execute('SET LOCAL idle_in_transaction_session_timeout = 50'));
           },

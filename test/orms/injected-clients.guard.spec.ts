@@ -322,7 +322,7 @@ describeWithTwin('MariaDB', 'an injected client', (bench, isPostgres) => {
         expect(results.filter((result) => result.deref() !== undefined).length).toBeLessThan(15);
       });
 
-      it('lifts the time-out of Prisma for a call only', async () => {
+      it('lifts the timeout of Prisma for a call only', async () => {
         const own = await start();
         const prisma = own.module.get(PrismaService);
         const slow = () =>

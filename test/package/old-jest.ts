@@ -1,4 +1,4 @@
-/** The manual's set-up file for unit tests, with a Jest that doesn't read the `exports` of a package. */
+/** The manual's setup file for unit tests, with a Jest that doesn't read the `exports` of a package. */
 import assert from 'node:assert/strict';
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';

@@ -18,7 +18,7 @@ let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
 afterAll(() => redis.stop());
 
-/** All set-ups keep their pools open. */
+/** All setups keep their pools open. */
 const start = () => startPostgres({ settings: { max_connections: '300' } });
 
 async function withApplications(
@@ -83,7 +83,7 @@ describeOnDatabases(
             numRuns: isShortMatrix() ? 2 * numRuns : numRuns,
             seed: seed * 100 + position,
           };
-          // The short matrix deals the set-ups to the tenancies. Only TypeORM has rules of its own.
+          // The short matrix deals the setups to the tenancies. Only TypeORM has rules of its own.
           const share = shareOf(setups, position, TENANCIES.length);
           const isDealt = (setup: Setup) =>
             share.includes(setup) || (setup.client === 'TypeORM' && setup.way !== 'with its layer');

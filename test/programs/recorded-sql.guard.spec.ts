@@ -20,7 +20,7 @@ import { record } from './recording';
 
 let redis: SharedServer;
 beforeAll(async () => (redis = await sharedRedis()));
-// On a busy machine, a set-up runs for long enough to post the notice of a lost lock, in the middle of a later scenario.
+// On a busy machine, a setup runs for long enough to post the notice of a lost lock, in the middle of a later scenario.
 beforeAll(() => void jest.spyOn(NoticeTimer.prototype, 'start').mockReturnValue());
 afterAll(() => redis.stop());
 

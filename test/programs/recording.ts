@@ -26,7 +26,7 @@ const CONNECTIONS = 2;
 type Entry = SentStatement | string;
 
 /**
- * Runs all scenarios of a set-up, and resolves to a text for each.
+ * Runs all scenarios of a setup, and resolves to a text for each.
  *
  * @param direct - reaches the database without being recorded
  */

@@ -1,4 +1,4 @@
-/** `npm run test:programs -- --each 1500 --seed 7 --only typeormLock --shrink`: generated programs per set-up and database. */
+/** `npm run test:programs -- --each 1500 --seed 7 --only typeormLock --shrink`: generated programs per setup and database. */
 import { spawnSync } from 'node:child_process';
 import { randomInt } from 'node:crypto';
 import { parseArgs } from 'node:util';
@@ -14,7 +14,7 @@ const { values } = parseArgs({
 const { each, seed, only, shrink } = values;
 if (!/^[1-9]\d*$/.test(each) || !/^\d+$/.test(seed)) throw new Error('--each and --seed take whole numbers.');
 
-console.log(`${each} programs per set-up and database, seed ${seed}`);
+console.log(`${each} programs per setup and database, seed ${seed}`);
 const { status } = spawnSync(
   process.execPath,
   [require.resolve('jest/bin/jest'), 'test/programs/programs', '--verbose', '-t', only],

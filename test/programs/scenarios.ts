@@ -269,7 +269,7 @@ const TYPEORM_LOCK: Scenarios<[source: DataSource]> = {
   },
 };
 
-/** The scenarios that apply to a set-up, by their titles. */
+/** The scenarios that apply to a setup, by their titles. */
 export function scenariosOf({ strategy, client }: Setup): Readonly<Record<string, Scenario>> {
   const withDataSource = (scenarios: typeof TYPEORM): Scenarios =>
     Object.fromEntries(

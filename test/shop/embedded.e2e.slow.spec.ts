@@ -8,7 +8,7 @@ jest.setTimeout(600_000);
 describe('the shop on the embedded database', () => {
   const alone = { POSTGRES_KIND: 'embedded', POSTGRES_URL: '' } as const;
 
-  it('sells exactly what there is, and serves the live page', async () => {
+  it('sells exactly what there is, and serves the dashboard', async () => {
     const shop = await startShopServer({ environment: { ...alone, LOCK_STRATEGY: 'memory' } });
     const outcomes = (await sendBuyers(shop.url, BUYERS, () => undefined)).map(({ outcome }) => outcome);
     expect(outcomes.filter((outcome) => outcome === 'sold')).toHaveLength(ITEMS);

@@ -41,7 +41,7 @@ describe('the HTTP answers of the shop', () => {
     await Promise.all([shop.stop(), redis.stop(), postgres.stop()]);
   });
 
-  it('show the locks on a live page', async () => {
+  it('show the locks on a dashboard', async () => {
     const answer = await fetch(`${shop.url}/locks`);
     expect(await answer.text()).toContain('<title>Locks</title>');
   });

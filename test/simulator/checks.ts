@@ -146,9 +146,9 @@ export class Checks {
   /** A process sends its waiters to Redis. */
   told(process: Process, state: string, script: string, args: readonly string[]): void {
     if (script !== 'sync') return;
-    const [wishes = '', , releases, cancels] = args;
-    if (releases || cancels || /:0(,|$)/.test(wishes)) this.news += 1;
-    if (wishes[32]?.toUpperCase() !== 'W' || wishes.length === 33) return;
+    const [requests = '', , releases, cancels] = args;
+    if (releases || cancels || /:0(,|$)/.test(requests)) this.news += 1;
+    if (requests[32]?.toUpperCase() !== 'W' || requests.length === 33) return;
     for (const call of this.recordAt(state).waiting) {
       if (call.lock.process !== process || call.queuedAt !== Infinity) continue;
       // The first time: a later command to the same lock need not be about this call.

@@ -226,8 +226,8 @@ const KINDS = {
       checks.troubled(lock);
       for (let at = 0; at < CROWD; at += 1) {
         const id = `${String(at).padStart(12, 'dead')}${String(Math.floor(duration)).padStart(19, '0')}7`;
-        const wish = `${id}W${at + 1}:1:500:1:0`;
-        server.run(undefined, 'sync', { state: lock, queue: `${lock}:queue` }, [wish, 'Snobody:']);
+        const request = `${id}W${at + 1}:1:500:1:0`;
+        server.run(undefined, 'sync', { state: lock, queue: `${lock}:queue` }, [request, 'Snobody:']);
       }
     },
   },

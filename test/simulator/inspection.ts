@@ -72,11 +72,12 @@ export class Inspection {
   }
 
   /** Whether a grant in force is for an entry of this command. */
-  isGranted([wishes = '']: readonly string[] = []): boolean {
-    const [process, told] = [wishes.slice(0, 32), wishes.slice(33).split(',')];
+  isGranted([requests = '']: readonly string[] = []): boolean {
+    const [process, told] = [requests.slice(0, 32), requests.slice(33).split(',')];
     return this.grants.some(
       ({ holder, entries }) =>
-        holder === process && entries.some((entry) => told.some((wish) => wish.startsWith(`${entry}:`))),
+        holder === process &&
+        entries.some((entry) => told.some((request) => request.startsWith(`${entry}:`))),
     );
   }
 

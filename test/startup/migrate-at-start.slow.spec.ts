@@ -36,7 +36,7 @@ import { mikroOrmOptions, openSequelize } from '../support/orms/orms';
 import { describeOnSql, type SqlScene } from '../support/sql-locks';
 
 /** A way to lock that needs a table, on an empty database. */
-interface SetUp extends ModuleMetadata {
+interface Setup extends ModuleMetadata {
   readonly options: LockModuleOptions;
   readonly migrate: () => Promise<unknown>;
   readonly close?: () => Promise<unknown>;
@@ -47,7 +47,7 @@ const leases = ({ url }: SqlScene) => sqlLock({ url });
 const createFences = ({ url, id }: SqlScene) =>
   runScript(url, String(released.fences?.[`sequelize in ${id}`]?.creation));
 
-async function withTypeorm({ id, url }: SqlScene, options: LockModuleOptions): Promise<SetUp> {
+async function withTypeorm({ id, url }: SqlScene, options: LockModuleOptions): Promise<Setup> {
   const dataSource = await new DataSource({ type: id, url, migrations: [Install] }).initialize();
   return {
     providers: [{ provide: DataSource, useValue: dataSource }],
@@ -58,7 +58,7 @@ async function withTypeorm({ id, url }: SqlScene, options: LockModuleOptions): P
 }
 
 function withHost(name: keyof typeof DATA_LAYERS) {
-  return async (scene: SqlScene): Promise<SetUp> => {
+  return async (scene: SqlScene): Promise<Setup> => {
     const { client, adapter, close } = DATA_LAYERS[name](scene.url);
     const providers = [{ provide: 'CLIENT', useValue: client }];
     const imports = [{ module: class Client {}, providers, exports: ['CLIENT'] }];
@@ -119,7 +119,7 @@ const SET_UPS = {
     await setUp.migrate();
     return { ...setUp, migrate: () => runScript(scene.url, String(released.leases?.[scene.id]?.creation)) };
   },
-} satisfies Record<string, (scene: SqlScene) => Promise<SetUp>>;
+} satisfies Record<string, (scene: SqlScene) => Promise<Setup>>;
 
 const QUIET = { logger: false, abortOnError: false } as const;
 
@@ -178,7 +178,7 @@ describeOnSql('a migration in onModuleInit', (scene) => {
   }
 
   async function start(name: keyof typeof SET_UPS, plan: Plan) {
-    const { imports = [], providers = [], options, migrate, close }: SetUp = await SET_UPS[name](scene);
+    const { imports = [], providers = [], options, migrate, close }: Setup = await SET_UPS[name](scene);
     ends.push(() => close?.());
     const migrateIn = async (place: Plan['migratesIn']) => plan.migratesIn === place && migrate();
 

@@ -3,7 +3,7 @@ import { createHook } from 'node:async_hooks';
 export interface Created {
   /** Also those that Node makes for `async` and `await`. */
   readonly promises: number;
-  /** Time-outs, intervals and immediates. */
+  /** Timeouts, intervals and immediates. */
   readonly timers: number;
 }
 

@@ -61,8 +61,8 @@ export class ScriptBench {
 
   sync(process: string, said: Said): Promise<string> {
     const { entries, tries, releases, cancels, ttl, startedAt, isRepeated } = said;
-    const wishes = (tries === true ? 'T' : 'W') + complete(entries, ['', '1', '1000', '1', '0']);
-    const args = [process + wishes, `S${INBOX}`];
+    const requests = (tries === true ? 'T' : 'W') + complete(entries, ['', '1', '1000', '1', '0']);
+    const args = [process + requests, `S${INBOX}`];
     if (releases ?? cancels ?? ttl) args.push(complete(releases, ['', '0']));
     if (cancels ?? ttl) args.push(complete(cancels, ['', '1', '1000', '1']));
     if (ttl !== undefined) args.push(String(ttl));

@@ -96,7 +96,7 @@ class Fields {
 function postgres(report: Report): Protocol {
   const prepared = new Map<string, string>();
   return {
-    // The start-up message has no type, so it begins with the highest byte of its length.
+    // The startup message has no type, so it begins with the highest byte of its length.
     sizeOf: (bytes) =>
       bytes.length < 5 ? undefined : bytes[0] === 0 ? bytes.readInt32BE(0) : 1 + bytes.readInt32BE(1),
     fromClient(message) {

@@ -15,7 +15,7 @@ const WARM_UP = 20;
 
 export const page: Benchmark = {
   name: 'page',
-  subject: 'the live page, open and closed, while two servers hold 10,000 locks',
+  subject: 'the dashboard, open and closed, while two servers hold 10,000 locks',
   seconds: 48,
   run,
 };

@@ -13,14 +13,14 @@ import {
   type LockTraits,
   type StrategyLease,
 } from 'nestjs-distributed-lock';
-import { type Flaw, onLine, type StoreCommand, type StoreReply } from './reference-store';
+import { type Bug, onLine, type StoreCommand, type StoreReply } from './reference-store';
 
 export interface ReferenceLockOptions {
   readonly port: number;
   readonly traits: LockTraits;
 }
 
-/** A small strategy that keeps the contract, unless its {@link ReferenceStore} has a flaw. */
+/** A small strategy that keeps the contract, unless its {@link ReferenceStore} has a bug. */
 export function referenceLock(options: ReferenceLockOptions): LockStrategyFactory {
   return ({ strategy }) => new ReferenceStrategy(strategy, options);
 }
@@ -42,37 +42,37 @@ class ReferenceStrategy extends LockStrategy {
   }
 
   override async connect(): Promise<void> {
-    const flaw = await this.flaw();
-    if (flaw === 'claims other traits') this.traits = { ...this.traits, order: 'none' };
-    if (flaw === 'leaves a listener on its process') process.on('SIGTERM', () => undefined);
+    const bug = await this.bug();
+    if (bug === 'claims other traits') this.traits = { ...this.traits, order: 'none' };
+    if (bug === 'leaves a listener on its process') process.on('SIGTERM', () => undefined);
   }
 
   override async acquire(request: LockRequest): Promise<StrategyLease> {
     const { key, signal, ttl, holdAtLeast, limit } = request;
-    const flaw = await this.flaw();
-    if (flaw === 'fails on spaces in keys' && key.includes(' ')) throw new Error('a space');
-    if (flaw === 'fails on long keys' && key.length > 1_000) throw new Error('too long');
+    const bug = await this.bug();
+    if (bug === 'fails on spaces in keys' && key.includes(' ')) throw new Error('a space');
+    if (bug === 'fails on long keys' && key.length > 1_000) throw new Error('too long');
     // In the steps that the contract counts, so that a busy machine can't hide the wait.
-    if (flaw === 'waits although waitTime is 0' && request.waitTime === 0)
+    if (bug === 'waits although waitTime is 0' && request.waitTime === 0)
       for (let step = 0; step < 80; step += 1) await pause(10);
-    const waitTime = flawedWaitTime(request.waitTime, flaw);
+    const waitTime = buggyWaitTime(request.waitTime, bug);
     const askedAt = performance.now();
-    if (flaw !== 'takes a lock with an aborted signal') signal?.throwIfAborted();
-    const wish = { duration: ttl, holdAtLeast, limit, wait: waitTime > 0 };
-    const acquire = this.store.ask({ do: 'acquire', key, ...wish });
-    const reply = await this.wait(request, waitTime, acquire, flaw);
-    if (!reply.done) throw this.busy(key, performance.now() - askedAt, flaw);
+    if (bug !== 'takes a lock with an aborted signal') signal?.throwIfAborted();
+    const params = { duration: ttl, holdAtLeast, limit, wait: waitTime > 0 };
+    const acquire = this.store.ask({ do: 'acquire', key, ...params });
+    const reply = await this.wait(request, waitTime, acquire, bug);
+    if (!reply.done) throw this.busy(key, performance.now() - askedAt, bug);
     const left = (reply.ends ?? 0) - Date.now();
-    if (left <= 0 && flaw !== 'accepts an expired lease') {
+    if (left <= 0 && bug !== 'accepts an expired lease') {
       // Another call may have it by now.
       await this.store.ask({ do: 'release', key, token: reply.token }).reply;
       const waited = performance.now() - askedAt;
       return this.acquire({ ...request, waitTime: Math.max(0, request.waitTime - waited) });
     }
-    const token = flaw === 'has no token' ? undefined : reply.token;
+    const token = bug === 'has no token' ? undefined : reply.token;
     const now = performance.now();
-    const endsAt = flaw === 'shortens the lease by the wait' ? askedAt + ttl : now + left;
-    const terms = { key, token: reply.token ?? 0, ttl, endsAt, flaw };
+    const endsAt = bug === 'shortens the lease by the wait' ? askedAt + ttl : now + left;
+    const terms = { key, token: reply.token ?? 0, ttl, endsAt, bug };
     const lease = new ReferenceLease(this.store, terms, token, () => {
       this.held.delete(lease);
     });
@@ -99,11 +99,11 @@ class ReferenceStrategy extends LockStrategy {
   }
 
   override rejectWaiters(): void {
-    void this.flaw().then((flaw) => {
-      if (flaw === 'releases held locks when it shuts down') {
+    void this.bug().then((bug) => {
+      if (bug === 'releases held locks when it shuts down') {
         for (const lease of this.held) void lease.release();
       }
-      if (flaw === 'keeps its waiters when it shuts down') return;
+      if (bug === 'keeps its waiters when it shuts down') return;
       this.shutDown.abort(
         new LockShutdownError('The application is shutting down.', { strategy: this.strategy }),
       );
@@ -112,7 +112,7 @@ class ReferenceStrategy extends LockStrategy {
   }
 
   override async close(): Promise<void> {
-    if ((await this.flaw()) !== 'leaves its connection open') await this.store.close();
+    if ((await this.bug()) !== 'leaves its connection open') await this.store.close();
   }
 
   /** The reply, or `done: false` when the wait has ended. */
@@ -120,7 +120,7 @@ class ReferenceStrategy extends LockStrategy {
     { key, signal }: LockRequest,
     waitTime: number,
     { id, reply }: ReturnType<StoreConnection['ask']>,
-    flaw: Flaw | undefined,
+    bug: Bug | undefined,
   ): Promise<StoreReply> {
     if (waitTime <= 0) return reply;
     const { signal: shutDown } = this.shutDown;
@@ -129,44 +129,44 @@ class ReferenceStrategy extends LockStrategy {
       if (waitTime !== Infinity) setTimeout(resolve, waitTime, 'timed out').unref();
       const listen = { once: true, signal: over.signal };
       shutDown.addEventListener('abort', () => resolve('shut down'), listen);
-      if (flaw === 'ignores an abort') return;
+      if (bug === 'ignores an abort') return;
       signal?.addEventListener('abort', () => resolve('aborted'), listen);
     });
     const first = await Promise.race([reply, ends]);
-    if (flaw !== 'leaves a listener on the signal of its caller') over.abort();
+    if (bug !== 'leaves a listener on the signal of its caller') over.abort();
     if (typeof first !== 'string') return first;
     const leaves = `stays in the queue when it ${first === 'aborted' ? 'is aborted' : 'gives up'}`;
-    if (flaw !== leaves) {
+    if (bug !== leaves) {
       const { done: cancelled } = await this.store.ask({ do: 'cancel', key, cancelled: id }).reply;
       // The grant was on its way.
       if (!cancelled) await this.store.ask({ do: 'release', key, token: (await reply).token }).reply;
     }
-    if (flaw === 'releases the lock of its holder when it gives up') {
+    if (bug === 'releases the lock of its holder when it gives up') {
       await this.store.ask({ do: 'forceRelease', key }).reply;
     }
     if (first === 'shut down') throw shutDown.reason;
-    if (first === 'aborted' && flaw !== 'reports an abort as busy') throw signal?.reason;
+    if (first === 'aborted' && bug !== 'reports an abort as busy') throw signal?.reason;
     return { id, done: false };
   }
 
-  private async flaw(): Promise<Flaw | undefined> {
-    return (await this.store.ask({ do: 'flaw', key: '' }).reply).flaw;
+  private async bug(): Promise<Bug | undefined> {
+    return (await this.store.ask({ do: 'bug', key: '' }).reply).bug;
   }
 
-  private busy(key: string, waited: number, flaw: Flaw | undefined): Error {
+  private busy(key: string, waited: number, bug: Bug | undefined): Error {
     const context = {
-      key: flaw === 'does not name the key in its errors' ? undefined : key,
+      key: bug === 'does not name the key in its errors' ? undefined : key,
       strategy: this.strategy,
     };
-    return flaw === 'says "unavailable" instead of "busy"'
+    return bug === 'says "unavailable" instead of "busy"'
       ? new LockUnavailableError('it is taken', context)
       : new LockBusyError({ ...context, waited });
   }
 }
 
-function flawedWaitTime(waitTime: number, flaw: Flaw | undefined): number {
-  if (flaw === 'waits for ever' && waitTime > 0) return Infinity;
-  return flaw === 'gives up too early' ? waitTime / 100 : waitTime;
+function buggyWaitTime(waitTime: number, bug: Bug | undefined): number {
+  if (bug === 'waits for ever' && waitTime > 0) return Infinity;
+  return bug === 'gives up too early' ? waitTime / 100 : waitTime;
 }
 
 interface LeaseTerms {
@@ -174,10 +174,10 @@ interface LeaseTerms {
   readonly token: number;
   readonly ttl: number;
   readonly endsAt: number;
-  readonly flaw: Flaw | undefined;
+  readonly bug: Bug | undefined;
 }
 
-/** Milliseconds by which the flaw delays an extension. */
+/** Milliseconds by which the bug delays an extension. */
 const LATE = 5;
 
 let releases = 0;
@@ -196,11 +196,11 @@ class ReferenceLease implements StrategyLease {
     readonly token: number | undefined,
     private readonly onOver: () => void,
   ) {
-    const { key, ttl, endsAt, flaw } = terms;
+    const { key, ttl, endsAt, bug } = terms;
     this.key = key;
     this.lastUntil(endsAt);
     this.renewal = setInterval(() => {
-      if (flaw !== 'does not renew') void this.extend(ttl).catch(() => undefined);
+      if (bug !== 'does not renew') void this.extend(ttl).catch(() => undefined);
     }, ttl / 3).unref();
   }
 
@@ -213,28 +213,28 @@ class ReferenceLease implements StrategyLease {
   }
 
   async extend(duration: number): Promise<void> {
-    const { key, token, flaw } = this.terms;
-    if (this.isOver && flaw !== 'extends a lost lease') throw this.lostError();
+    const { key, token, bug } = this.terms;
+    if (this.isOver && bug !== 'extends a lost lease') throw this.lostError();
     const sentAt = performance.now();
     const lease = Math.max(duration, this.terms.ttl);
-    if (flaw === 'brings a released lock back by a late extension') await pause(LATE);
+    if (bug === 'brings a released lock back by a late extension') await pause(LATE);
     const { done } = await this.store.ask({ do: 'extend', key, token, duration: lease }).reply;
     if (done) return this.lastUntil(sentAt + lease);
-    if (flaw === 'extends a lost lease') return;
+    if (bug === 'extends a lost lease') return;
     this.lose();
     throw this.lostError();
   }
 
   async release(): Promise<void> {
-    const { key, token, flaw } = this.terms;
+    const { key, token, bug } = this.terms;
     const wasReleased = this.isOver && !this.signal.aborted;
-    if (wasReleased && flaw === 'fails on a second release') throw new Error('It was released before.');
+    if (wasReleased && bug === 'fails on a second release') throw new Error('It was released before.');
     this.stop();
     releases += 1;
-    if (flaw === 'forgets every hundredth release' && releases % 100 === 0) return;
-    if (flaw === 'aborts its signal when it releases') this.lose();
+    if (bug === 'forgets every hundredth release' && releases % 100 === 0) return;
+    if (bug === 'aborts its signal when it releases') this.lose();
     const { done } = await this.store.ask({ do: 'release', key, token }).reply;
-    if (!done && !wasReleased && flaw === 'fails on a late release')
+    if (!done && !wasReleased && bug === 'fails on a late release')
       throw new Error('It belongs to another holder.');
   }
 
@@ -247,7 +247,7 @@ class ReferenceLease implements StrategyLease {
 
   private lose(): void {
     this.stop();
-    if (this.terms.flaw !== 'never aborts its signal') this.loss.abort(this.lostError());
+    if (this.terms.bug !== 'never aborts its signal') this.loss.abort(this.lostError());
   }
 
   private stop(): void {

@@ -2,8 +2,8 @@ import { once } from 'node:events';
 import { createServer, type Server, type Socket } from 'node:net';
 import { createInterface } from 'node:readline';
 
-/** Flaws of a strategy. For each of them, a case of the contract suite must fail. */
-export const FLAWS = [
+/** Bugs of a strategy. For each of them, a case of the contract suite must fail. */
+export const BUGS = [
   // In the store
   'grants every call',
   'grants the holder again',
@@ -66,12 +66,12 @@ export const FLAWS = [
   'leaves its connection open',
 ] as const;
 
-export type Flaw = (typeof FLAWS)[number];
+export type Bug = (typeof BUGS)[number];
 
 /** A command to the store, as one line of JSON. Its reply has the same `id`. */
 export interface StoreCommand {
   readonly id: number;
-  readonly do: 'acquire' | 'cancel' | 'extend' | 'release' | 'forceRelease' | 'inspect' | 'flaw';
+  readonly do: 'acquire' | 'cancel' | 'extend' | 'release' | 'forceRelease' | 'inspect' | 'bug';
   readonly key: string;
   /** For `acquire` the lease, for `extend` its new length. */
   readonly duration?: number;
@@ -94,7 +94,7 @@ export interface StoreReply {
   readonly ends?: number;
   readonly holders?: readonly { readonly token?: number }[];
   readonly waiters?: number;
-  readonly flaw?: Flaw;
+  readonly bug?: Bug;
 }
 
 interface Waiter {
@@ -112,7 +112,7 @@ interface Holder {
   readonly limit: number;
   /** Until then `holdAtLeast` keeps the lock closed. */
   readonly keptUntil: number;
-  lapse: NodeJS.Timeout | undefined;
+  expiry: NodeJS.Timeout | undefined;
 }
 
 interface LockState {
@@ -120,14 +120,14 @@ interface LockState {
   readonly queue: Waiter[];
 }
 
-/** A small lock server in the process of the test. It can have one flaw, which its clients share. */
+/** A small lock server in the process of the test. It can have one bug, which its clients share. */
 export class ReferenceStore {
   private readonly server: Server;
   private readonly clients = new Set<Socket>();
   private readonly locks = new Map<string, LockState>();
   private lastToken = 0;
 
-  constructor(public flaw?: Flaw) {
+  constructor(public bug?: Bug) {
     this.server = createServer((client) => this.serve(client));
   }
 
@@ -145,7 +145,7 @@ export class ReferenceStore {
 
   async close(): Promise<void> {
     for (const client of this.clients) client.destroy();
-    for (const { holders } of this.locks.values()) holders.forEach(({ lapse }) => clearTimeout(lapse));
+    for (const { holders } of this.locks.values()) holders.forEach(({ expiry }) => clearTimeout(expiry));
     this.server.close();
     await once(this.server, 'close');
   }
@@ -174,10 +174,10 @@ export class ReferenceStore {
         return { done: this.release(command) };
       case 'forceRelease':
         return {
-          done: this.forceRelease(command) || this.flaw === 'reports a forced release of a free lock',
+          done: this.forceRelease(command) || this.bug === 'reports a forced release of a free lock',
         };
-      case 'flaw':
-        return { done: true, flaw: this.flaw };
+      case 'bug':
+        return { done: true, bug: this.bug };
       case 'inspect': {
         const lock = this.lockOf(command.key);
         const holders = lock.holders.map(({ token }) => ({ token }));
@@ -192,11 +192,11 @@ export class ReferenceStore {
   ): Omit<StoreReply, 'id'> | undefined {
     const lock = this.lockOf(key);
     const waiter: Waiter = { id, client, lease: duration, holdAtLeast, limit: limit ?? Infinity };
-    const again = this.flaw === 'grants the holder again' && lock.holders[0]?.client === client;
-    if (this.flaw === 'grants every call' || again) {
+    const again = this.bug === 'grants the holder again' && lock.holders[0]?.client === client;
+    if (this.bug === 'grants every call' || again) {
       return { done: true, token: this.nextToken(), ends: Date.now() + duration };
     }
-    const isFirst = lock.queue.length === 0 || this.flaw === 'lets readers overtake a waiting writer';
+    const isFirst = lock.queue.length === 0 || this.bug === 'lets readers overtake a waiting writer';
     if (lock.holders.length === 0 || (isFirst && this.admits(lock, waiter))) {
       return this.granted(key, lock, waiter);
     }
@@ -209,26 +209,26 @@ export class ReferenceStore {
     const lock = this.lockOf(key);
     const place = lock.queue.findIndex(({ id }) => id === cancelled);
     if (place >= 0) lock.queue.splice(place, 1);
-    if (this.flaw !== 'grants nothing when a waiter gives up') this.admitWaiters(key, lock);
+    if (this.bug !== 'grants nothing when a waiter gives up') this.admitWaiters(key, lock);
     return { done: place >= 0 };
   }
 
   private extend({ id, key, token, duration = 0 }: StoreCommand, client: Socket): boolean {
     const lock = this.lockOf(key);
-    if (this.flaw === 'extends every lease, held or not') return true;
-    if (this.flaw === 'brings a released lock back by a late extension' && lock.holders.length === 0) {
+    if (this.bug === 'extends every lease, held or not') return true;
+    if (this.bug === 'brings a released lock back by a late extension' && lock.holders.length === 0) {
       this.grant(key, lock, { id, client, lease: duration, holdAtLeast: 0, limit: 1 });
     }
     const holder = lock.holders.find((each) => each.token === token);
     if (holder === undefined) return false;
-    clearTimeout(holder.lapse);
-    holder.lapse = this.lapseAfter(duration, key, lock, holder);
+    clearTimeout(holder.expiry);
+    holder.expiry = this.expireAfter(duration, key, lock, holder);
     return true;
   }
 
   private release({ key, token }: StoreCommand): boolean {
     const lock = this.lockOf(key);
-    const other = this.flaw === 'releases the lock of another holder' ? lock.holders[0] : undefined;
+    const other = this.bug === 'releases the lock of another holder' ? lock.holders[0] : undefined;
     const holder = lock.holders.find((each) => each.token === token) ?? other;
     if (holder !== undefined) this.handOnInTime(key, lock, holder);
     return holder !== undefined;
@@ -236,12 +236,12 @@ export class ReferenceStore {
 
   private forceRelease({ key, token }: StoreCommand): boolean {
     const lock = this.lockOf(key);
-    const isForAll = token === undefined || this.flaw === 'ignores the token of a forced release';
+    const isForAll = token === undefined || this.bug === 'ignores the token of a forced release';
     const named = lock.holders.filter((holder) => isForAll || holder.token === token);
     const holders =
-      named.length > 0 && this.flaw === 'frees all holders for the token of one' ? lock.holders : named;
+      named.length > 0 && this.bug === 'frees all holders for the token of one' ? lock.holders : named;
     const taken =
-      this.flaw === 'forces a release on one of several holders only' ? holders.slice(0, 1) : holders;
+      this.bug === 'forces a release on one of several holders only' ? holders.slice(0, 1) : holders;
     for (const holder of taken) this.handOn(key, lock, holder);
     return holders.length > 0;
   }
@@ -253,16 +253,16 @@ export class ReferenceStore {
       client,
       limit,
       keptUntil: performance.now() + holdAtLeast,
-      lapse: undefined,
+      expiry: undefined,
     };
-    holder.lapse = this.lapseAfter(lease, key, lock, holder);
+    holder.expiry = this.expireAfter(lease, key, lock, holder);
     lock.holders = [...lock.holders, holder];
     return token;
   }
 
   private admits({ holders }: LockState, { limit }: Waiter): boolean {
     const others =
-      this.flaw === 'ignores the limits of the holders' ? [] : holders.map((holder) => holder.limit);
+      this.bug === 'ignores the limits of the holders' ? [] : holders.map((holder) => holder.limit);
     return holders.length < Math.min(limit, ...others);
   }
 
@@ -272,40 +272,40 @@ export class ReferenceStore {
 
   private handOnInTime(key: string, lock: LockState, holder: Holder): void {
     const left = holder.keptUntil - performance.now();
-    if (left <= 0 || this.flaw === 'forgets holdAtLeast') return this.handOn(key, lock, holder);
-    clearTimeout(holder.lapse);
+    if (left <= 0 || this.bug === 'forgets holdAtLeast') return this.handOn(key, lock, holder);
+    clearTimeout(holder.expiry);
     holder.token = undefined;
-    holder.lapse = setTimeout(() => this.handOn(key, lock, holder), left);
+    holder.expiry = setTimeout(() => this.handOn(key, lock, holder), left);
   }
 
   private handOn(key: string, lock: LockState, holder: Holder | undefined): void {
-    clearTimeout(holder?.lapse);
+    clearTimeout(holder?.expiry);
     lock.holders = lock.holders.filter((each) => each !== holder);
     this.admitWaiters(key, lock);
   }
 
   private admitWaiters(key: string, lock: LockState): void {
     for (;;) {
-      const next = this.flaw === 'serves the last first' ? lock.queue.at(-1) : lock.queue[0];
+      const next = this.bug === 'serves the last first' ? lock.queue.at(-1) : lock.queue[0];
       if (next === undefined) return this.forgetIfIdle(key);
       if (!this.admits(lock, next)) return;
       lock.queue.splice(lock.queue.indexOf(next), 1);
-      if (this.flaw === 'never hands off a lock') return;
+      if (this.bug === 'never hands off a lock') return;
       this.reply(next.client, { id: next.id, ...this.granted(key, lock, next) });
     }
   }
 
-  private lapseAfter(
+  private expireAfter(
     lease: number,
     key: string,
     lock: LockState,
     holder: Holder,
   ): NodeJS.Timeout | undefined {
-    if (this.flaw === 'never expires a lease') return undefined;
-    const factor = this.flaw === 'expires leases too early' ? 0.4 : 1;
-    const forgets = this.flaw === 'forgets holdAtLeast of a killed holder';
+    if (this.bug === 'never expires a lease') return undefined;
+    const factor = this.bug === 'expires leases too early' ? 0.4 : 1;
+    const forgets = this.bug === 'forgets holdAtLeast of a killed holder';
     return setTimeout(() => {
-      if (this.flaw === 'expires all leases with the first') {
+      if (this.bug === 'expires all leases with the first') {
         for (const other of lock.holders) if (other !== holder) this.handOn(key, lock, other);
       }
       if (forgets) this.handOn(key, lock, holder);
@@ -316,24 +316,24 @@ export class ReferenceStore {
   private forget(client: Socket): void {
     this.clients.delete(client);
     for (const [key, lock] of this.locks) {
-      if (this.flaw === 'keeps the queue entries of killed processes') continue;
+      if (this.bug === 'keeps the queue entries of killed processes') continue;
       const before = lock.queue.length;
       const living = lock.queue.filter((waiter) => waiter.client !== client);
       lock.queue.splice(0, before, ...living);
-      const early = this.flaw === 'hands off a held lock when a waiter is killed';
+      const early = this.bug === 'hands off a held lock when a waiter is killed';
       if (early && living.length < before) this.handOn(key, lock, lock.holders[0]);
       this.admitWaiters(key, lock);
     }
   }
 
   private nextToken(): number {
-    if (this.flaw === 'gives every holder the same token') return 1;
-    this.lastToken += this.flaw === 'gives falling tokens' ? -1 : 1;
+    if (this.bug === 'gives every holder the same token') return 1;
+    this.lastToken += this.bug === 'gives falling tokens' ? -1 : 1;
     return this.lastToken;
   }
 
   private storedKeyOf(key: string): string {
-    switch (this.flaw) {
+    switch (this.bug) {
       case 'has one lock for all keys':
         return 'all';
       case 'ignores case in keys':
@@ -352,7 +352,7 @@ export class ReferenceStore {
   private forgetIfIdle(key: string): void {
     const lock = this.locks.get(key);
     const isIdle = lock?.holders.length === 0 && lock.queue.length === 0;
-    if (isIdle && this.flaw !== 'remembers every lock') this.locks.delete(key);
+    if (isIdle && this.bug !== 'remembers every lock') this.locks.delete(key);
   }
 
   private lockOf(key: string): LockState {

@@ -62,7 +62,7 @@ export function endingCases(bench: ApplicationBench, database: string): void {
     });
   });
 
-  it('leaves the time-outs of the method’s queries as they were', async () => {
+  it('leaves the timeouts of the method’s queries as they were', async () => {
     const setting =
       { PostgreSQL: "current_setting('lock_timeout')" }[database] ?? '@@innodb_lock_wait_timeout';
     const look = () => bench.app.rows(`SELECT concat(${setting}) AS setting`);
@@ -359,7 +359,7 @@ export function brokenConnectionCases(bench: ApplicationBench, database: string)
   const isPostgres = database === 'PostgreSQL';
 
   if (!isPostgres) {
-    it('stores no credit after a caught lock time-out has undone the debit', async () => {
+    it('stores no credit after a caught lock timeout has undone the debit', async () => {
       const [setting] = await bench.direct<{ isOn: unknown }>('SELECT @@innodb_rollback_on_timeout AS isOn');
       if (Number(setting?.isOn) !== 1) notRun('The server has no innodb_rollback_on_timeout.');
       const other = bench.database.dataSource.createQueryRunner();

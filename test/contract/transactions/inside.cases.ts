@@ -108,8 +108,8 @@ export function insideCases(bench: ApplicationBench): void {
     expect(await notes()).toEqual([3]);
   });
 
-  // Side by side, because each guest waits for a second.
-  it('the call fails when a rollback undoes the write of a guest, or what one has read', async () => {
+  // Side by side, because each interleaved query waits for a second.
+  it('the call fails when a rollback undoes the write of interleaved work, or what such work has read', async () => {
     const calls = [failAfter(() => note(2)), failAfter(notes, 'reader', 4)];
     await Promise.allSettled(calls);
     for (const call of calls) await expect(call).rejects.toThrow('the work of code that ran beside it');
@@ -289,15 +289,15 @@ export function functionCases(bench: ApplicationBench): void {
     expect(await notes()).toEqual([2]);
   });
 
-  it('fails the call when a rollback undoes a function’s write that a guest made or read', async () => {
+  it('fails the call when a rollback undoes a function’s write that interleaved work made or read', async () => {
     const calls = [
       locked(async () => {
-        const guest = later(() => byFunction(1));
-        await outcome(bench.app.transaction(() => guest().then(fails)));
+        const interleaved = later(() => byFunction(1));
+        await outcome(bench.app.transaction(() => interleaved().then(fails)));
       }),
       locked(async () => {
-        const guest = later(notes);
-        await outcome(bench.app.transaction(() => byFunction(2).then(guest).then(fails)));
+        const interleaved = later(notes);
+        await outcome(bench.app.transaction(() => byFunction(2).then(interleaved).then(fails)));
       }, 'reader'),
     ];
     await Promise.allSettled(calls);

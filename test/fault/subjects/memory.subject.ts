@@ -13,7 +13,7 @@ export const memorySubject: FaultSubject = {
     order: 'strict',
     fencing: true,
     deadHolder: 'keeps its lease',
-    patience: 10_000,
+    maxIdleTime: 10_000,
     aftermath: 2_000,
     answer: 1_000,
     excuses: { exclusion: [], orderWhileWaiting: [], orderWhileArriving: [], longest: 4_000 },

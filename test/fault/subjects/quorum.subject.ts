@@ -19,7 +19,7 @@ const quorumOf = (nodes: number): FaultSubject => ({
     order: 'none',
     fencing: false,
     deadHolder: 'keeps its lease',
-    patience: 10_000,
+    maxIdleTime: 10_000,
     aftermath: 2_000,
     // Half a lease. The strategy ignores later answers.
     answer: 750,

@@ -43,7 +43,7 @@ export const redisSubject: FaultSubject = {
     order: 'strict',
     fencing: true,
     deadHolder: 'keeps its lease',
-    patience: 10_000,
+    maxIdleTime: 10_000,
     aftermath: 2_000,
     answer: 1_000,
     excuses: {

@@ -22,7 +22,7 @@ function subjectOn(dialect: Dialect): FaultSubject {
       order: 'process',
       fencing: true,
       deadHolder: 'keeps its lease',
-      patience: 10_000,
+      maxIdleTime: 10_000,
       aftermath: 2_000,
       // Half a lease. The strategy ignores later answers.
       answer: 750,

@@ -38,7 +38,7 @@ function subjectOn(dialect: Dialect): FaultSubject {
       order: 'process',
       fencing: true,
       deadHolder: 'is noticed',
-      patience: 10_000,
+      maxIdleTime: 10_000,
       aftermath: 2_000,
       answer: 1_000,
       excuses: {

@@ -72,7 +72,7 @@ export function noteStored({ slots }: Scene): void {
   for (const entity of slots.values()) if (wrap(entity, true).__managed) stored.add(entity);
 }
 
-/** What is left in the relations of a deleted entity depends on the order of MikroORM's clean-up, so no step uses one. */
+/** What is left in the relations of a deleted entity depends on the order of MikroORM's cleanup, so no step uses one. */
 const isDeleted = (entity: Row) => stored.has(entity) && !wrap(entity, true).__managed;
 
 async function load({ em }: Scene, entity: Row): Promise<void> {

@@ -1,4 +1,4 @@
-/** Every set-up meets every fault of its connection, in a call that writes a row, sends a query, and writes another row. */
+/** Every setup meets every fault of its connection, in a call that writes a row, sends a query, and writes another row. */
 import { setTimeout as pause } from 'node:timers/promises';
 import { npmVersion } from 'drizzle-orm/version';
 import { gate } from '../../../libs/lock/src/testing/strategy-contract/assertions';
@@ -9,8 +9,8 @@ import { printed } from '../../support/printed';
 import type { Mishap } from './message-relay';
 import { brokenPromise, type FaultyCall, KEY, type Outcome, outcomeOf, type Promised } from './promises';
 import { describeSetUps } from './scene';
-import type { Database, Send } from './set-ups';
-import { LIMITS } from './time-outs';
+import type { Database, Send } from './setups';
+import { LIMITS } from './timeouts';
 
 /** The cells that stay wrong, because the clients have no plain cure. `docs/edge-cases/pools.md` and `transactions/state/statement-failures.ts` state these limits. */
 const WRONG_CELLS: Readonly<Record<string, Readonly<Record<string, Promised>>>> = {
@@ -48,7 +48,7 @@ function nameOf(message: string): string | undefined {
 
 export function describeEveryFault(database: Database): void {
   describeSetUps(database, (scene) => {
-    const { setUp } = scene;
+    const { setup } = scene;
 
     function call(steps: Steps = {}): FaultyCall {
       const id = scene.newId();
@@ -70,7 +70,7 @@ export function describeEveryFault(database: Database): void {
 
     /** Hits the first message of one call, the second of the next, and so on, until a call ends without that many. */
     async function hitEachMessage(mishap: Mishap) {
-      const known = WRONG_CELLS[setUp.name] ?? {};
+      const known = WRONG_CELLS[setup.name] ?? {};
       const cells: { name: string; outcome: Outcome; broken: Promised | undefined }[] = [];
       for (let number = 1; ; number += 1) {
         const { relay } = scene;
@@ -101,7 +101,7 @@ export function describeEveryFault(database: Database): void {
     it('keeps its promises if a reset comes after the server has a message', () =>
       hitEachMessage('reset after'));
 
-    if (setUp.name.includes('postgres.js')) {
+    if (setup.name.includes('postgres.js')) {
       it.each([
         ['replaces', () => Promise.reject(new Error('The order was not saved.'))],
         ['ignores', () => undefined],
@@ -127,15 +127,15 @@ export function describeEveryFault(database: Database): void {
       });
     }
 
-    if (setUp.hasPg) {
+    if (setup.hasPg) {
       it('keeps its promises if a message arrives after query_timeout', async () => {
         await hitEachMessage('delay');
-        expect(printed().includes(WARNING)).toBe(['MikroORM', 'Kysely'].includes(setUp.name));
+        expect(printed().includes(WARNING)).toBe(['MikroORM', 'Kysely'].includes(setup.name));
       });
     }
 
-    if (WRONG_CELLS[setUp.name]?.['delay BEGIN'] !== undefined) {
-      if (setUp.hasPg && !setUp.name.includes('Drizzle'))
+    if (WRONG_CELLS[setup.name]?.['delay BEGIN'] !== undefined) {
+      if (setup.hasPg && !setup.name.includes('Drizzle'))
         it('warns only of the first BEGIN that times out', async () => {
           for (let round = 0; round < 2; round += 1) {
             scene.relay.watch('delay', 1);
@@ -157,7 +157,7 @@ export function describeEveryFault(database: Database): void {
       });
     }
 
-    for (const [name, { limit, send }] of Object.entries(setUp.timeOuts)) {
+    for (const [name, { limit, send }] of Object.entries(setup.timeouts)) {
       it(`stores nothing if a slow query exceeds the client's ${name}`, async () => {
         const unblock = await scene.blockQueries();
         const faulty = call({ query: send && (() => send(scene.app, scene.blockedQuery)) });
@@ -167,7 +167,7 @@ export function describeEveryFault(database: Database): void {
         expect(printed()).not.toContain(WARNING);
       });
 
-      if (setUp.name === 'TypeORM')
+      if (setup.name === 'TypeORM')
         it(`stores nothing of the application's transaction with a lock after ${name}`, async () => {
           const id = scene.newId();
           const unblock = await scene.blockQueries();
@@ -182,7 +182,7 @@ export function describeEveryFault(database: Database): void {
         });
     }
 
-    it("stores nothing if a slow query exceeds the server's time-out", async () => {
+    it("stores nothing if a slow query exceeds the server's timeout", async () => {
       const { blockedQuery, client } = scene;
       const limited = {
         PostgreSQL: ['SET LOCAL statement_timeout = 50', blockedQuery],
@@ -229,11 +229,11 @@ export function describeEveryFault(database: Database): void {
       await expectPromisesKept(earlier, 'stored');
     });
 
-    if (setUp.name === 'Prisma' && setUp.hasPg) {
+    if (setup.name === 'Prisma' && setup.hasPg) {
       it('survives the end of a session that the pool is handing to a transaction', async () => {
         const { client, blockedQuery } = scene;
         const unblock = await scene.blockQueries();
-        const others = Array.from({ length: setUp.poolSize - 1 }, () => client.send(blockedQuery));
+        const others = Array.from({ length: setup.poolSize - 1 }, () => client.send(blockedQuery));
         const last = client.send("SELECT set_config('idle_session_timeout', '1', false) FROM pg_sleep(1)");
         await scene.untilBlocked();
         const waiter = call();

@@ -29,7 +29,7 @@ export function outcomeOf(call: Promise<unknown>): Promise<Outcome> {
   );
 }
 
-const PATIENCE_MS = 30_000;
+const MAX_WAIT_MS = 30_000;
 
 const ROWS: Record<Outcome, readonly number[]> = { stored: [2], 'not stored': [0], unknown: [0, 2] };
 
@@ -39,7 +39,7 @@ const ROWS: Record<Outcome, readonly number[]> = { stored: [2], 'not stored': [0
  * @param known - the promise that is expected to be broken, so that waiting long for it is useless
  */
 export async function brokenPromise(scene: Scene, call: FaultyCall, known?: Promised) {
-  const broken = await check(scene, call, (promised) => (promised === known ? 500 : PATIENCE_MS));
+  const broken = await check(scene, call, (promised) => (promised === known ? 500 : MAX_WAIT_MS));
   if (broken !== undefined) await scene.startAfresh();
   return broken;
 }
@@ -47,7 +47,7 @@ export async function brokenPromise(scene: Scene, call: FaultyCall, known?: Prom
 async function check(
   scene: Scene,
   { id, outcome }: FaultyCall,
-  patience: (promised: Promised) => number,
+  maxWait: (promised: Promised) => number,
 ): Promise<Promised | undefined> {
   let told: Outcome | undefined;
   void outcome.then((value) => (told = value));
@@ -63,12 +63,12 @@ async function check(
     const own = scene.newId();
     let ended: Outcome | undefined;
     void outcomeOf(work(own)).then((value) => (ended = value));
-    if (!(await comesTrue(() => ended !== undefined, PATIENCE_MS))) return false;
+    if (!(await comesTrue(() => ended !== undefined, MAX_WAIT_MS))) return false;
     const isStored = ended === 'stored';
     if ((await scene.stored(own)) !== (isStored ? rows : 0)) return false;
     return isStored || (attempts > 1 && stores(rows, work, attempts - 1));
   };
-  const checks: [Promised, (patience: number) => Promise<boolean>][] = [
+  const checks: [Promised, (maxWait: number) => Promise<boolean>][] = [
     ['the call ends', (time) => comesTrue(() => told !== undefined, time)],
     ['no transaction stays open', (time) => comesTrue(async () => !(await scene.hasOpenWork(id)), time)],
     ['its outcome tells what is stored', isTrue],
@@ -78,6 +78,6 @@ async function check(
     // Every connection has committed by now.
     ['its outcome tells what is stored', isTrue],
   ];
-  for (const [promised, holds] of checks) if (!(await holds(patience(promised)))) return promised;
+  for (const [promised, holds] of checks) if (!(await holds(maxWait(promised)))) return promised;
   return undefined;
 }

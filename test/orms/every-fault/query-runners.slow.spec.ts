@@ -4,8 +4,8 @@ import { DataSource, type QueryRunner } from 'typeorm';
 import { eventually } from '../../support/eventually';
 import { brokenPromise, KEY, outcomeOf } from './promises';
 import { describeSetUps } from './scene';
-import { setUpsOn } from './set-ups';
-import { LIMITS } from './time-outs';
+import { setupsOn } from './setups';
+import { LIMITS } from './timeouts';
 
 describeSetUps(
   'PostgreSQL',
@@ -22,7 +22,7 @@ describeSetUps(
     async function timeOut(statement: Promise<unknown>) {
       await Promise.all([
         expect(statement).rejects.toThrow('Query read timeout'),
-        eventually('it times out', () => scene.timeOuts.expire(LIMITS.query_timeout)),
+        eventually('it times out', () => scene.timeouts.expire(LIMITS.query_timeout)),
       ]);
     }
 
@@ -142,5 +142,5 @@ describeSetUps(
       expect([await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([true, false]);
     });
   },
-  setUpsOn('PostgreSQL').filter(({ name }) => name === 'TypeORM'),
+  setupsOn('PostgreSQL').filter(({ name }) => name === 'TypeORM'),
 );

@@ -18,8 +18,8 @@ import { createPostgresDatabase, startPostgres } from '../../support/servers/pos
 import { sharedRedis, type SharedServer } from '../../support/servers/shared-server';
 import { dealtTo } from '../../support/servers/twins';
 import { MessageRelay } from './message-relay';
-import { type Client, type Database, readPages, type SetUp, setUpsOn } from './set-ups';
-import { LIMITS, TimeOuts } from './time-outs';
+import { type Client, type Database, readPages, type Setup, setupsOn } from './setups';
+import { LIMITS, Timeouts } from './timeouts';
 
 @Injectable()
 export class Shop {
@@ -51,35 +51,35 @@ const START: Record<Database, () => Promise<Server>> = {
   MySQL: startMysql,
 };
 
-/** Adds a block of tests for each set-up that runs on this database. */
+/** Adds a block of tests for each setup that runs on this database. */
 export function describeSetUps(
   database: Database,
   define: (scene: Scene) => void,
-  setUps = dealtTo(database, setUpsOn(database), ({ name }) => /^typeorm/i.test(name)),
+  setups = dealtTo(database, setupsOn(database), ({ name }) => /^typeorm/i.test(name)),
 ): void {
   const environment = { ...process.env };
-  let [server, redis, timeOuts] = [] as unknown as [Server, SharedServer, TimeOuts];
+  let [server, redis, timeouts] = [] as unknown as [Server, SharedServer, Timeouts];
 
   beforeAll(async () => {
     [server, redis] = await Promise.all([START[database](), sharedRedis()]);
     process.env['REDIS_URL'] = redis.url;
-    timeOuts = new TimeOuts();
+    timeouts = new Timeouts();
   });
   afterAll(async () => {
-    timeOuts.restore();
+    timeouts.restore();
     process.env = environment;
     await Promise.all([server.stop(), redis.stop()]);
   });
 
-  describe.each(setUps)('with $name', (setUp) => {
-    const scene = new Scene(setUp, database);
-    beforeAll(() => scene.open(server, timeOuts));
+  describe.each(setups)('with $name', (setup) => {
+    const scene = new Scene(setup, database);
+    beforeAll(() => scene.open(server, timeouts));
     afterAll(() => scene.close());
     define(scene);
   });
 }
 
-/** The application of one set-up, with a relay in front of its database, and a view of that database past the relay. */
+/** The application of one setup, with a relay in front of its database, and a view of that database past the relay. */
 export class Scene {
   app!: INestApplicationContext;
   shop!: Shop;
@@ -91,21 +91,21 @@ export class Scene {
   /** Waits while {@link blockQueries} lasts. */
   readonly blockedQuery: string;
   private server!: Server;
-  timeOuts!: TimeOuts;
+  timeouts!: Timeouts;
   private url!: string;
   private direct!: Knex;
   private lastId = 0;
 
   constructor(
-    readonly setUp: SetUp,
+    readonly setup: Setup,
     readonly database: Database,
   ) {
     this.isPostgres = database === 'PostgreSQL';
     this.blockedQuery = `SELECT id FROM gate ${this.isPostgres ? 'FOR SHARE' : 'LOCK IN SHARE MODE'}`;
   }
 
-  async open(server: Server, timeOuts: TimeOuts): Promise<void> {
-    Object.assign(this, { server, timeOuts });
+  async open(server: Server, timeouts: Timeouts): Promise<void> {
+    Object.assign(this, { server, timeouts });
     const create = this.isPostgres ? createPostgresDatabase : createMariadbDatabase;
     this.url = (await create(server.url, `db_${randomBytes(6).toString('hex')}`)).replace(
       'mariadb:',
@@ -117,7 +117,7 @@ export class Scene {
       await this.direct.raw(`CREATE TABLE ${table} (id int PRIMARY KEY)`);
     await this.direct.raw('INSERT INTO gate VALUES (1)');
     // TypeORM's page has a migration.
-    if (!/typeorm/i.test(this.setUp.name)) {
+    if (!/typeorm/i.test(this.setup.name)) {
       const sequelize = openSequelize(this.url);
       await lockTableMigration.up(sequelize).finally(() => sequelize.close());
     }
@@ -136,17 +136,17 @@ export class Scene {
   }
 
   private async start(): Promise<void> {
-    const { setUp } = this;
+    const { setup } = this;
     this.relay = await MessageRelay.open(this.url);
     process.env['DATABASE_URL'] =
-      this.relay.url + (setUp.hasPg ? `?query_timeout=${LIMITS.query_timeout}` : '');
-    const { load, modules } = readPages(setUp);
-    const useClass = setUp.name === 'typeormLock()' ? ShopOfTypeormLock : Shop;
+      this.relay.url + (setup.hasPg ? `?query_timeout=${LIMITS.query_timeout}` : '');
+    const { load, modules } = readPages(setup);
+    const useClass = setup.name === 'typeormLock()' ? ShopOfTypeormLock : Shop;
     const root = { module: class {}, imports: modules, providers: [{ provide: Shop, useClass }] };
     this.app = await NestFactory.createApplicationContext(root, { logger: ['warn'], abortOnError: false });
     this.load = load;
     this.shop = this.app.get(Shop);
-    this.client = setUp.client(this.app, load);
+    this.client = setup.client(this.app, load);
     await this.shop.inTransaction('first', () => this.client.send(this.insert(this.newId())));
     expect(await this.useWholePool()).toBe(true);
   }
@@ -155,7 +155,7 @@ export class Scene {
   private async stop(): Promise<void> {
     await Promise.race([this.app.close().then(() => this.client.close?.()), pause(2_000)]);
     await this.relay.close();
-    this.timeOuts.clear();
+    this.timeouts.clear();
   }
 
   /** The next ids up to a hundred are unused, too. */
@@ -173,11 +173,11 @@ export class Scene {
   }
 
   /** As many transactions as the pool has connections wait for each other, and commit. Resolves to whether all began in time. */
-  async useWholePool(patience = 60_000): Promise<boolean> {
-    const { poolSize } = this.setUp;
+  async useWholePool(maxWait = 60_000): Promise<boolean> {
+    const { poolSize } = this.setup;
     const id = this.newId();
     let arrived = 0;
-    const isWhole = comesTrue(() => arrived === poolSize, patience);
+    const isWhole = comesTrue(() => arrived === poolSize, maxWait);
     const meet = (index: number): Promise<unknown> =>
       this.client.transaction(async (send) => {
         await send(this.insert(id + index));
@@ -202,11 +202,11 @@ export class Scene {
     await eventually('the query waits', isBlocked);
   }
 
-  /** Lets each time-out expire that a blocked connection runs into, until the call has ended or waits for something else. */
+  /** Lets each timeout expire that a blocked connection runs into, until the call has ended or waits for something else. */
   async expire(limit: number, call: Promise<unknown>): Promise<void> {
     let hasEnded = false;
     void Promise.allSettled([call]).then(() => (hasEnded = true));
-    while ((await comesTrue(() => hasEnded || this.timeOuts.expire(limit), 500)) && !hasEnded) await pause(5);
+    while ((await comesTrue(() => hasEnded || this.timeouts.expire(limit), 500)) && !hasEnded) await pause(5);
   }
 
   /** The server ends the session of the connection that the relay watches. Resolves when the client has closed it, too. */
@@ -248,8 +248,8 @@ export class Scene {
   }
 }
 
-export async function comesTrue(condition: () => boolean | Promise<boolean>, patience: number) {
-  const end = Date.now() + patience;
+export async function comesTrue(condition: () => boolean | Promise<boolean>, maxWait: number) {
+  const end = Date.now() + maxWait;
   while (!(await condition())) {
     if (Date.now() > end) return false;
     await pause(5);

@@ -11,11 +11,11 @@ import { eventually } from '../../support/eventually';
 import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
 import { brokenPromise, KEY, outcomeOf } from './promises';
 import { describeSetUps } from './scene';
-import { type Send, setUpsOn } from './set-ups';
-import { LIMITS } from './time-outs';
+import { type Send, setupsOn } from './setups';
+import { LIMITS } from './timeouts';
 
 /** The others end such a connection by themselves. Reversed, so that here `clsTransactions()` is the first to patch Prisma's adapter. */
-const SET_UPS = setUpsOn('PostgreSQL')
+const SET_UPS = setupsOn('PostgreSQL')
   .filter(({ name }) => /TypeORM|MikroORM|Prisma|Drizzle on pg|Knex/.test(name))
   .toReversed();
 
@@ -38,9 +38,9 @@ describeSetUps(
     }
     const caught = (work: Promise<unknown>) => work.catch(() => undefined);
 
-    // TypeORM's layer sends its COMMIT without that time-out, so there the call succeeds.
-    if (scene.setUp.name !== 'TypeORM')
-      it('stores nothing of a call that catches the time-out', () =>
+    // TypeORM's layer sends its COMMIT without that timeout, so there the call succeeds.
+    if (scene.setup.name !== 'TypeORM')
+      it('stores nothing of a call that catches the timeout', () =>
         expectNothingStored((work) => scene.shop.inTransaction(KEY, () => caught(work()))));
 
     it('stores nothing of a call whose nested call times out', () =>
@@ -59,7 +59,7 @@ describeSetUps(
           scene.client.transaction((send) => scene.shop[method](KEY, () => pause(0)).then(() => work(send))),
         ));
 
-      it('stores nothing of that transaction if it catches the time-out', () =>
+      it('stores nothing of that transaction if it catches the timeout', () =>
         expectNothingStored((work) =>
           scene.client.transaction((send) => scene.shop[method](KEY, () => caught(work(send)))),
         ));
@@ -70,7 +70,7 @@ describeSetUps(
         scene.shop.withoutTransaction(KEY, () => scene.client.transaction(work)),
       ));
 
-    it('commits a call that catches the time-out, if the query ends in time for the next', async () => {
+    it('commits a call that catches the timeout, if the query ends in time for the next', async () => {
       const id = scene.newId();
       const { send } = scene.client;
       const unblock = await scene.blockQueries();
@@ -81,7 +81,7 @@ describeSetUps(
       };
       const outcome = outcomeOf(scene.shop.inTransaction(KEY, method));
       await scene.untilBlocked();
-      expect(scene.timeOuts.expire(LIMITS.query_timeout)).toBe(true);
+      expect(scene.timeouts.expire(LIMITS.query_timeout)).toBe(true);
       await unblock();
       expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([undefined, 'stored']);
     });
@@ -93,12 +93,12 @@ describeSetUps(
       scene.relay.watch();
       const call = scene.shop.withoutTransaction(KEY, () => scene.client.transaction(work));
       await scene.untilBlocked();
-      scene.timeOuts.expire(LIMITS.query_timeout);
+      scene.timeouts.expire(LIMITS.query_timeout);
       await Promise.all([expect(call).rejects.toBe(own), unblock()]);
       expect([await scene.useWholePool(), scene.relay.isWatchedClosed]).toEqual([true, false]);
     });
 
-    describe('and a method that repeats a write after its time-out', () => {
+    describe('and a method that repeats a write after its timeout', () => {
       const slowWrite = (id: number) =>
         scene.client.send(`INSERT INTO entry SELECT ${id} FROM gate FOR SHARE`);
 
@@ -107,7 +107,7 @@ describeSetUps(
         const unblock = await scene.blockQueries();
         const call = scene.shop.inTransaction(KEY, () => slowWrite(id).catch(() => slowWrite(id + 1)));
         await scene.untilBlocked();
-        scene.timeOuts.expire(LIMITS.query_timeout);
+        scene.timeouts.expire(LIMITS.query_timeout);
         await Promise.all([unblock(), call]);
         expect(await scene.stored(id)).toBe(2);
       });
@@ -123,7 +123,7 @@ describeSetUps(
       });
     });
 
-    if (scene.setUp.name === 'Prisma') {
+    if (scene.setup.name === 'Prisma') {
       it('stores nothing of a nested transaction whose rollback times out', async () => {
         const id = scene.newId();
         const db = scene.app.get(scene.load('./prisma.module')['PrismaService'] as Type<PrismaClient>);
@@ -136,7 +136,7 @@ describeSetUps(
         const outcome = outcomeOf(scene.shop.withoutTransaction(KEY, method));
         await scene.untilBlocked();
         for (const what of ['the query', 'its rollback'])
-          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+          await eventually(`${what} times out`, () => scene.timeouts.expire(LIMITS.query_timeout));
         expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([
           undefined,
           'not stored',
@@ -156,7 +156,7 @@ describeSetUps(
       });
     }
 
-    if (ON_KNEX.includes(scene.setUp.name)) {
+    if (ON_KNEX.includes(scene.setup.name)) {
       it('stores nothing if the ROLLBACK times out after the 5 s that Knex waits', async () => {
         const id = scene.newId();
         const { send } = scene.client;
@@ -165,9 +165,9 @@ describeSetUps(
         const outcome = outcomeOf(scene.shop.inTransaction(KEY, method));
         await scene.untilBlocked();
         for (const what of ['the query', 'the question whether the transaction is open'])
-          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+          await eventually(`${what} times out`, () => scene.timeouts.expire(LIMITS.query_timeout));
         await outcome;
-        expect(scene.timeOuts.expire(LIMITS.query_timeout)).toBe(true);
+        expect(scene.timeouts.expire(LIMITS.query_timeout)).toBe(true);
         await unblock();
         expect([await brokenPromise(scene, { id, outcome }), await outcome]).toEqual([
           undefined,
@@ -176,7 +176,7 @@ describeSetUps(
       });
     }
 
-    if (scene.setUp.name === 'Knex') {
+    if (scene.setup.name === 'Knex') {
       it('keeps the connection if the server refuses the BEGIN', async () => {
         const host = scene.app.get<TransactionHost>(TransactionHost);
         scene.relay.watch();
@@ -188,21 +188,21 @@ describeSetUps(
       it('gives a query that waits for the ended connection another one', async () => {
         const knex = scene.app.get<Knex>('KNEX');
         const others = await Promise.all(
-          Array.from({ length: scene.setUp.poolSize - 1 }, () => knex.transaction()),
+          Array.from({ length: scene.setup.poolSize - 1 }, () => knex.transaction()),
         );
         const unblock = await scene.blockQueries();
         const call = outcomeOf(scene.shop.inTransaction(KEY, () => scene.client.send(scene.blockedQuery)));
         await scene.untilBlocked();
         const waiter = outcomeOf(scene.client.send(scene.insert(scene.newId())));
         for (const what of ['the query', 'the question whether the transaction is open', 'the ROLLBACK'])
-          await eventually(`${what} times out`, () => scene.timeOuts.expire(LIMITS.query_timeout));
+          await eventually(`${what} times out`, () => scene.timeouts.expire(LIMITS.query_timeout));
         const outcomes = await Promise.all([call, waiter]);
         await Promise.all([unblock(), ...others.map(async (each) => each.rollback())]);
         expect(outcomes).toEqual(['not stored', 'stored']);
       });
     }
 
-    if (scene.setUp.name === 'Drizzle on pg') {
+    if (scene.setup.name === 'Drizzle on pg') {
       it('leaves a transaction without a lock to its client', async () => {
         const unblock = await scene.blockQueries();
         scene.relay.watch();

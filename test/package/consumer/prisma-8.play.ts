@@ -9,7 +9,7 @@ import { Client } from 'pg';
 import type { Db } from './db.module.js';
 
 const STOCK = 20;
-const PATIENT = { waitTime: '1m' } as const;
+const LONG_WAIT = { waitTime: '1m' } as const;
 
 type Shop = Awaited<ReturnType<typeof openShop>>;
 
@@ -34,7 +34,7 @@ export async function play(): Promise<void> {
 
 async function rollBack({ locks, service, stored }: Shop): Promise<void> {
   const spill = () => service.decrease(1).then(() => Promise.reject(new RangeError()));
-  await assert.rejects(locks.run('stock:1', spill, PATIENT), RangeError);
+  await assert.rejects(locks.run('stock:1', spill, LONG_WAIT), RangeError);
   assert.equal(await stored(), STOCK);
 }
 
@@ -42,7 +42,7 @@ async function rollBack({ locks, service, stored }: Shop): Promise<void> {
 async function keepUntilCommit({ db, locks, stored }: Shop): Promise<void> {
   const addOne = () =>
     withTransaction(db.runtime(), async (tx) => {
-      const quantity = await locks.run('stock:1', stored, PATIENT);
+      const quantity = await locks.run('stock:1', stored, LONG_WAIT);
       await tx.execute(
         db.raw.sql`UPDATE "Stock" SET quantity = ${quantity + 1} FROM pg_sleep(0.1)`.affectedCount().build(),
       );

@@ -16,7 +16,7 @@ import { retryDeadlocks } from './retry.js';
 const { POSTGRES_URL = '', MARIADB_URL = '', MYSQL_URL = '', REDIS_URL, LOCK_PREFIX } = process.env;
 const HOUR = 3_600_000;
 const SALES = 20;
-const PATIENT = { maxWait: 60_000, timeout: 60_000 };
+const LONG_TIMEOUT = { maxWait: 60_000, timeout: 60_000 };
 const ROLLED_BACK = { code: 'LOCK_LOST', isRolledBack: true };
 
 type Work = () => Promise<unknown>;
@@ -179,7 +179,7 @@ async function catchADeadlock(shop: Shop): Promise<void> {
 async function writeAfterADeadlock(shop: Shop): Promise<void> {
   const inOwn = (key: string, work: Work) =>
     shop.db.$transaction(() => shop.locks.run(key, work, { waitTime: '1m' }), {
-      ...PATIENT,
+      ...LONG_TIMEOUT,
       isolationLevel: 'ReadCommitted',
     });
   const failures = await deadlock(shop, inOwn, (write) => write.catch(() => shop.set(3, 7)));

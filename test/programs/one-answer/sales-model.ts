@@ -25,7 +25,7 @@ interface Scope {
   hasFailed?: boolean;
   hasEnded?: boolean;
   /** It fails at its end, whatever its code catches. */
-  flaw?: Cause | undefined;
+  deferredError?: Cause | undefined;
 }
 
 interface Event {
@@ -90,7 +90,7 @@ export class SalesModel {
     const seen = around.filter((each) => each.step.do === 'call' || this.isSeen(each, around));
     // A transaction that has written nothing may commit although a lock around it is lost.
     const mayCommit = (level: Scope) =>
-      level.flaw === 'a lock is lost' && !this.sales.some((sale) => sale.around.includes(level));
+      level.deferredError === 'a lock is lost' && !this.sales.some((sale) => sale.around.includes(level));
     if (isUndone(seen.filter((each) => !mayCommit(each)))) return false;
     return around.some(({ hasFailed }) => hasFailed) ? undefined : true;
   }
@@ -128,7 +128,7 @@ export class SalesModel {
 
   private spoil(cause: Cause, ...scopes: (Scope | undefined)[]): void {
     this.causes.add(cause);
-    for (const scope of scopes) if (scope !== undefined) scope.flaw ??= cause;
+    for (const scope of scopes) if (scope !== undefined) scope.deferredError ??= cause;
   }
 
   private body(body: Body, around: readonly Scope[]): void {
@@ -149,14 +149,16 @@ export class SalesModel {
         !hasListener &&
         formOf(around) === 'lock' &&
         around.at(-1)?.isLevel === true &&
-        !around.some((each) => each.flaw ?? keeps(each))
+        !around.some((each) => each.deferredError ?? keeps(each))
       );
     // Clients differ in what they do if a savepoint of their own can't be released.
     if (step.do === 'fail') return !hasListener && (levels.length < 2 || levels.at(-1)?.step.do === 'call');
     // They also differ in their errors for what follows a failed query.
-    const isAborted = levels.some(({ flaw }) => flaw === 'PostgreSQL has aborted the transaction');
+    const isAborted = levels.some(
+      ({ deferredError }) => deferredError === 'PostgreSQL has aborted the transaction',
+    );
     if (isAborted && ['transaction', 'emit', 'look'].includes(step.do)) return false;
-    if (step.do === 'call' && levels.at(0)?.flaw === 'a lock is lost')
+    if (step.do === 'call' && levels.at(0)?.deferredError === 'a lock is lost')
       return !this.setup.differs('keeps the other locks of a transaction that has lost one');
     if (step.do === 'emit' && levels.at(0)?.step.do === 'transaction')
       return (
@@ -175,7 +177,7 @@ export class SalesModel {
       // Its write would have two reasons to be refused.
       (formOf(around) !== 'closure' || !around.slice(around.indexOf(levels[0])).some(keyOf)) &&
       !this.causes.has('a lock is lost') &&
-      !around.some(({ flaw }) => flaw) &&
+      !around.some(({ deferredError }) => deferredError) &&
       // After the first write, no lease can prevent a lost update.
       !this.sales.some(hasStored)
     );
@@ -201,7 +203,7 @@ export class SalesModel {
         this.body(step.body, around);
         return this.write(step, around);
       case 'look':
-        return void (around.some(({ flaw }) => flaw) || this.harmless.add(step));
+        return void (around.some(({ deferredError }) => deferredError) || this.harmless.add(step));
       case 'fail':
         if (transaction === undefined) this.failedWrites.add(step);
         else if (this.isPostgres) {
@@ -243,7 +245,7 @@ export class SalesModel {
     const failure = this.attempt(() => this.body(step.body, [...around, scope]));
     const isKept = failure?.isThrown === true && keeps(scope);
     scope.hasEnded = true;
-    scope.hasFailed = (failure !== undefined && !isKept) || scope.flaw !== undefined;
+    scope.hasFailed = (failure !== undefined && !isKept) || scope.deferredError !== undefined;
     if (this.aborted.has(step)) return;
     // The listed error counts as a return, so the caller learns why the commit has failed.
     if (scope.hasFailed && (isKept || failure === undefined)) throw new Failure();
@@ -251,7 +253,7 @@ export class SalesModel {
   }
 
   private write(step: Step, around: readonly Scope[]): void {
-    const lost = around.find(({ flaw }) => flaw === 'a lock is lost');
+    const lost = around.find(({ deferredError }) => deferredError === 'a lock is lost');
     if (lost !== undefined) this.fail('a lock is lost');
     if (formOf(around) === 'closure') {
       const begin = around.findIndex(({ isLevel }) => isLevel);

@@ -147,7 +147,7 @@ interface Place {
   readonly isInSavepoint?: boolean;
 }
 
-/** The program as a set-up's users have to write it. Each step of the answer is a new object. */
+/** The program as a setup's users have to write it. Each step of the answer is a new object. */
 export function fitted(step: Step, setup: Setup, place: Place = {}): Body {
   const { form: around, isInCall, isInSavepoint } = place;
   const inside = (body: Body, more?: Place) =>

@@ -1,4 +1,4 @@
-/** The set-ups that run each program, and all that they may differ in. */
+/** The setups that run each program, and all that they may differ in. */
 import { AsyncResource } from 'node:async_hooks';
 import { randomUUID } from 'node:crypto';
 import type { ModuleMetadata } from '@nestjs/common';
@@ -9,7 +9,7 @@ import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import type { Servers } from '../applications';
 import { CLIENTS, underHost, type Client, type StartHook } from './clients';
 
-/** The names of the set-ups match these patterns. Apart from this table, a program has one answer. */
+/** The names of the setups match these patterns. Apart from this table, a program has one answer. */
 const DIFFERENCES = {
   /** Its program begins a transaction inside a plain lock instead. */
   'has no transactional calls': /alone/,

@@ -68,7 +68,7 @@ export function tenantsOf(tenancy: Tenancy): fc.Arbitrary<Part> {
   return part('call', 2).map((call) => ({ ...call, throws: false }));
 }
 
-/** A part as a set-up's users have to write it. */
+/** A part as a setup's users have to write it. */
 export interface Fitted extends Omit<Part, 'body'> {
   readonly body: readonly (Exclude<Step, Part> | Fitted)[];
   /** Whether it works for its caller, so that it would run in that one's transaction without the library. */

@@ -26,7 +26,7 @@ describe('quorumLock', () => {
   describe('on three masters', () => {
     beforeEach(() => begin(3));
 
-    it('rejects waiters at the shut-down, and gives free locks until the end', async () => {
+    it('rejects waiters at the shutdown, and gives free locks until the end', async () => {
       const request = lockRequest({ waitTime: 10_000 });
       const held = await other.acquire(request);
       const waiting = [1, 2].map(() => outcome(lock.acquire(request)));

@@ -163,11 +163,11 @@ describe('the lock in Redis with limits', () => {
 
   describe('and many holders', () => {
     /** So long that no lease is renewed or expires by itself. */
-    const PATIENT = { ttl: 600_000, waitTime: 600_000 };
+    const LONG_WAIT = { ttl: 600_000, waitTime: 600_000 };
 
     const enter = (processes: readonly LockStrategy[], count: number, limit = Infinity) =>
       Array.from({ length: count }, (_, call) =>
-        processes[call % processes.length].acquire(request({ ...PATIENT, limit })),
+        processes[call % processes.length].acquire(request({ ...LONG_WAIT, limit })),
       );
 
     async function figure(section: string, pattern: RegExp): Promise<number> {
@@ -184,7 +184,7 @@ describe('the lock in Redis with limits', () => {
         return leases;
       },
       async 'behind a writer'(processes: readonly LockStrategy[], limit: number) {
-        const writer = await processes[0].acquire(request(PATIENT));
+        const writer = await processes[0].acquire(request(LONG_WAIT));
         const calls = enter(processes, 1_000, limit);
         await untilQueued(1_000);
         await writer.release();
@@ -204,8 +204,8 @@ describe('the lock in Redis with limits', () => {
         await redis.config('RESETSTAT');
         const leases = await ARRIVALS[arrival](processes, limit);
         expect(new Set(leases.map(({ token }) => token)).size).toBe(1_000);
-        const writer = processes[0].acquire(request(PATIENT));
-        for (const lease of leases) await lease.extend(PATIENT.ttl);
+        const writer = processes[0].acquire(request(LONG_WAIT));
+        for (const lease of leases) await lease.extend(LONG_WAIT.ttl);
         // Not in the order of the state.
         for (let call = 0; call < 1_000; call += 1) await leases[(call * 7) % 1_000].release();
         expect((await writer).token).toBeGreaterThan(Math.max(...leases.map(({ token = 0 }) => token)));
@@ -235,7 +235,7 @@ describe('the lock in Redis with limits', () => {
       expect(await b.forceRelease?.('stock:1', done.token)).toBe(false);
       expect(await b.forceRelease?.('stock:1', forced.token)).toBe(true);
       await eventually('it has lost the lock', () => forced.isLost === true);
-      await Promise.all(others.map((lease) => lease.extend(PATIENT.ttl)));
+      await Promise.all(others.map((lease) => lease.extend(LONG_WAIT.ttl)));
       await others.pop()?.release();
       const seen = await b.inspect?.('stock:1');
       expect(seen?.holders.map(({ token }) => token)).toEqual(others.map(({ token }) => token));
@@ -246,7 +246,7 @@ describe('the lock in Redis with limits', () => {
       const leases = await Promise.all(enter(processes, 300));
       await redis.flushall();
       await redis.config('RESETSTAT');
-      for (let call = 0; call < 600; call += 1) await leases[(call * 7) % 300].extend(PATIENT.ttl);
+      for (let call = 0; call < 600; call += 1) await leases[(call * 7) % 300].extend(LONG_WAIT.ttl);
       for (const lease of leases.splice(200)) await lease.release();
       expect(await figure('commandstats', /cmdstat_set:calls=(\d+)/)).toBeLessThan(50);
       const seen = await processes[0].inspect?.('stock:1');
@@ -261,7 +261,7 @@ describe('the lock in Redis with limits', () => {
       try {
         const leases = await Promise.all(enter(processes, 40));
         await expect(processes[0].acquire(request({ waitTime: 0 }))).rejects.toBeInstanceOf(LockBusyError);
-        for (const lease of leases) await lease.extend(PATIENT.ttl);
+        for (const lease of leases) await lease.extend(LONG_WAIT.ttl);
         for (const lease of leases) await lease.release();
         expect(await redis.strlen(KEY)).toBe(16);
       } finally {

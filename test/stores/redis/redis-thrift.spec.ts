@@ -112,7 +112,7 @@ describe('the lock in Redis is thrifty', () => {
     });
   });
 
-  it('lets a locked method return before Redis has confirmed its release, and the shut-down wait for that', async () => {
+  it('lets a locked method return before Redis has confirmed its release, and the shutdown wait for that', async () => {
     const imports = [LockModule.forRoot({ strategy: redisLock({ url: server.url }) })];
     const application = await Test.createTestingModule({ imports }).compile();
     await application.init();

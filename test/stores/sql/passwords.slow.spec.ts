@@ -9,7 +9,7 @@ describeOnSql('the password among the options of sqlLock', (scene) => {
   const urlWith = (password: string): string => Object.assign(new URL(scene.url), { password }).href;
   const right = (): string => decodeURIComponent(new URL(scene.url).password);
 
-  /** Takes a lock. `change` runs between the set-up and the first connection. */
+  /** Takes a lock. `change` runs between the setup and the first connection. */
   async function logIn(given: SqlLockOptions, change?: () => unknown): Promise<string> {
     const factory = sqlLock({ ...given, timeout: 60_000 });
     change?.();
@@ -39,7 +39,7 @@ describeOnSql('the password among the options of sqlLock', (scene) => {
     });
   });
 
-  it('is that of the set-up if a changed one is denied', async () => {
+  it('is that of the setup if a changed one is denied', async () => {
     const { hostname: host, port, username: user, pathname } = new URL(scene.url);
     const options = { host, port, user, database: pathname.slice(1), password: right(), ssl: 'false' };
     const given: SqlLockOptions = scene.isPostgres ? { type: 'postgres' } : { url: urlWith('') };

@@ -132,7 +132,7 @@ describeOnSql('the connections of sqlLock', (scene) => {
     await eventually('the take is on its way', () => proxy.pending === 0);
     abort.abort(new Error('enough'));
     expect(await call).toBe('enough');
-    // The shut-down doesn't wait for the silent server either.
+    // The shutdown doesn't wait for the silent server either.
     await lock.close();
   });
 

@@ -30,7 +30,7 @@ export const StockSchema = new EntitySchema<{ id: number; quantity: number }>({
 });
 
 /** The package `mariadb` gives a login one second, which is too short on a busy machine. MikroORM 7 doesn't use it. */
-const PATIENT_LOGIN = { connectTimeout: 30_000 };
+const LONG_LOGIN_TIMEOUT = { connectTimeout: 30_000 };
 
 export function mikroOrmOptions(url: string, more: Partial<Options> = {}): Options {
   const driver = url.startsWith('postgres')
@@ -44,13 +44,13 @@ export function mikroOrmOptions(url: string, more: Partial<Options> = {}): Optio
     entities: [StockSchema, LockTableSchema],
     pool: { min: 0, max: 30 },
     ...(driver === MariaDbDriver &&
-      Utils.getORMVersion().startsWith('6.') && { driverOptions: { connection: PATIENT_LOGIN } }),
+      Utils.getORMVersion().startsWith('6.') && { driverOptions: { connection: LONG_LOGIN_TIMEOUT } }),
     ...more,
   };
 }
 
 export function openSequelize(url: string, more: object = {}): Sequelize {
-  const login = url.startsWith('mariadb') && { dialectOptions: { ...PATIENT_LOGIN } };
+  const login = url.startsWith('mariadb') && { dialectOptions: { ...LONG_LOGIN_TIMEOUT } };
   return new Sequelize(url, { logging: false, pool: { max: 30 }, ...login, ...more });
 }
 

@@ -11,7 +11,7 @@ function dealWith(SHORT_MATRIX: string) {
 
 afterEach(() => jest.restoreAllMocks());
 
-it('runs each set-up on PostgreSQL and on one twin, with SHORT_MATRIX', () => {
+it('runs each setup on PostgreSQL and on one twin, with SHORT_MATRIX', () => {
   expect(dealWith('true')).toEqual([SETUPS, ['TypeORM', 'Prisma', 'Knex'], ['TypeORM', 'Drizzle']]);
 });
 

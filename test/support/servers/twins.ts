@@ -14,7 +14,7 @@ export function runsCaseOf(database: string, twin: Twin): boolean {
 }
 
 /**
- * The set-ups that a database runs. They are dealt to the twins in turn.
+ * The setups that a database runs. They are dealt to the twins in turn.
  *
  * @param isOnBoth - for those whose SQL differs between the twins, as that of TypeORM's layer does
  */

@@ -71,7 +71,7 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
     await lease.release();
   });
 
-  it('leaves the time-outs of the connection to the pool as they were', async () => {
+  it('leaves the timeouts of the connection to the pool as they were', async () => {
     const dataSource = await bench.openDataSource({ poolSize: 1 });
     const strategy = bench.strategy({}, dataSource);
     const timeouts = (): Promise<unknown> =>

@@ -5,13 +5,13 @@ import { Logger } from '@nestjs/common';
 import type { LockStrategy, StrategyLease } from 'nestjs-distributed-lock';
 import { eventually } from '../../support/eventually';
 import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
-import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
+import { repeatCancellations } from '../../support/typeorm/repeat-cancellations';
 import { Stock } from '../../support/typeorm/stock.entity';
 import type { LockLink } from '../../../libs/lock/src/data-layers/typeorm/session/lock-link';
 
 beforeAll(() => void Logger.overrideLogger(false));
 
-cancelPatiently();
+repeatCancellations();
 
 /** Writes another number of the connection into what the server says at the login, as PgBouncer and ProxySQL do. */
 function renumber(answer: Buffer, number: number, isPostgres: boolean): boolean {

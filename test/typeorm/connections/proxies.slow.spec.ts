@@ -2,7 +2,7 @@ import { eventually } from '../../support/eventually';
 import { type PgbouncerServer, startPgbouncer } from '../../support/servers/pgbouncer-server';
 import { anyPostgres, LockBench, outcome, lockRequest } from '../../support/typeorm/lock-bench';
 import { openDataSource } from '../../support/typeorm/lock-data-source';
-import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
+import { repeatCancellations } from '../../support/typeorm/repeat-cancellations';
 import { Stock } from '../../support/typeorm/stock.entity';
 import type { DataSource } from 'typeorm';
 
@@ -20,7 +20,7 @@ describe('typeormLock behind PgBouncer', () => {
     bouncer = await startPgbouncer(bench.server.url);
     behind = await openDataSource(bouncer.url);
   });
-  cancelPatiently();
+  repeatCancellations();
   afterEach(() => bench.clear());
   afterAll(async () => {
     await behind?.destroy();

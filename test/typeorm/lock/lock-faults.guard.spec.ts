@@ -4,7 +4,7 @@ import { type DataSource, EntitySchema, type TransactionCommitEvent } from 'type
 import { compiledWorker } from '../../support/compiled-worker';
 import { eventually } from '../../support/eventually';
 import { describeOnDatabases, outcome, lockRequest } from '../../support/typeorm/lock-bench';
-import { cancelPatiently } from '../../support/typeorm/patient-cancellation';
+import { repeatCancellations } from '../../support/typeorm/repeat-cancellations';
 import { Order, Stock } from '../../support/typeorm/stock.entity';
 import { beforeTimer } from '../../support/before-timer';
 import type {
@@ -470,7 +470,7 @@ describeOnDatabases('faults under typeormLock', (bench, isPostgres) => {
   describe('an abort', () => {
     const reason = new Error('hung up');
 
-    cancelPatiently();
+    repeatCancellations();
 
     it('during the wait in the database leaves holder and pool alone', async () => {
       const dataSource = await bench.openDataSource({ poolSize: 2 });

@@ -47,7 +47,7 @@ describeOnDatabases('the settings of a pool', (bench, isPostgres) => {
   });
 
   it.each(['alone', 'in another call'])(
-    'let a mapped row be awaited past the query time-out, %s',
+    'let a mapped row be awaited past the query timeout, %s',
     async (place) => {
       const more = isPostgres
         ? { extra: { query_timeout: 1_500 } }

@@ -210,7 +210,7 @@ describe('the log of the server', () => {
     ]);
   });
 
-  it('has a line without a stack for each refusal by the shut-down', async () => {
+  it('has a line without a stack for each refusal by the shutdown', async () => {
     const app = await start();
     for (const kind of ['shutdown', 'shutdown']) await get(app, `/fails/${kind}`);
     expect(log).toMatchObject({

@@ -48,7 +48,7 @@ describe('the lock in memory', () => {
     await next.release();
   });
 
-  it('rejects waiters at the shut-down, and gives free locks until the end', async () => {
+  it('rejects waiters at the shutdown, and gives free locks until the end', async () => {
     const lease = await locks.acquire(request('stock:1'));
     const waiting = locks.acquire(request('stock:1'));
     locks.rejectWaiters?.();

@@ -4,12 +4,13 @@ import { Transaction } from './transaction.js';
 
 describe('a transaction', () => {
   it('is not committed if a save() fails while its savepoint is being released', async () => {
-    const flaw = new Error('stored in part');
+    const deferredError = new Error('stored in part');
     let savepoint: Level;
-    const send = async (sql: string) => sql.startsWith('RELEASE') && (savepoint.deferredError = flaw);
+    const send = async (sql: string) =>
+      sql.startsWith('RELEASE') && (savepoint.deferredError = deferredError);
     const transaction = new Transaction({ begunBy: 'lock', send }, 'a');
     const work = async () => (savepoint = transaction.level);
-    await expect(transaction.complete(() => transaction.inSavepoint(work, work))).rejects.toBe(flaw);
+    await expect(transaction.complete(() => transaction.inSavepoint(work, work))).rejects.toBe(deferredError);
   });
 
   it('lets a running query send another one while its commit waits', async () => {

@@ -1,4 +1,4 @@
-/** The set-ups and calls in which MikroORM would lose a change, or use another tenant's context. */
+/** The setups and calls in which MikroORM would lose a change, or use another tenant's context. */
 import { MikroORM, RequestContext } from '@mikro-orm/core';
 import { MikroOrmModule } from '@mikro-orm/nestjs';
 import { Injectable, Scope, type Provider } from '@nestjs/common';

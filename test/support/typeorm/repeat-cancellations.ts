@@ -6,7 +6,7 @@ const ATTEMPTS = 20;
  * For tests that expect a cancelled wait to leave the server. The library gives a cancellation one second, and a busy machine can stall
  * for longer. The wait would then stay in the server. So the tests of this block repeat the real cancellation.
  */
-export function cancelPatiently(): void {
+export function repeatCancellations(): void {
   const { prototype } = PooledConnection;
   const cancel = Reflect.get(prototype, 'cancel');
 

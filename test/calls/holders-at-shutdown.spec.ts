@@ -14,7 +14,7 @@ afterAll(() => redis.stop());
 it.each([
   ['names a call that still runs', false],
   ['names no call that has ended, and whose release is on its way', true],
-])('the shut-down %s', async (key, ends) => {
+])('the shutdown %s', async (key, ends) => {
   const imports = [LockModule.forRoot({ strategy: redisLock({ url: redis.url }), shutdownTimeout: 0 })];
   const module = await Test.createTestingModule({ imports }).setLogger(new ConsoleLogger()).compile();
   const app = await module.init();

@@ -33,7 +33,7 @@ export function pass(seconds: number): void {
 }
 
 /** A browser, a store, and the servers of one test. Create it in a `describe`, whose hooks it uses. */
-export class LivePage {
+export class DashboardPage {
   page!: Page;
   store!: Store;
   private browser!: Browser;

@@ -20,7 +20,7 @@ const failures: unknown[] = [];
 class Schedule {
   constructor(@Inject(getDataSourceToken()) private readonly dataSource: DataSource) {}
 
-  /** Keeps the shut-down waiting, so that the other job begins again meanwhile. */
+  /** Keeps the shutdown waiting, so that the other job begins again meanwhile. */
   @Interval(20)
   @ExclusiveJob('long')
   long(): Promise<void> {
@@ -52,7 +52,7 @@ class OrdersProcessor extends WorkerHost {
   }
 }
 
-describe.each(DATABASES)('the shut-down of an application with data on $database', (database) => {
+describe.each(DATABASES)('the shutdown of an application with data on $database', (database) => {
   let bench: LockBench;
   let redis: RedisServer;
 

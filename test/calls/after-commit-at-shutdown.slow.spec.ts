@@ -34,7 +34,7 @@ async function start(testLocks = new TestLocks()) {
   return { app, locks, order, testLocks };
 }
 
-describe('a shut-down', () => {
+describe('a shutdown', () => {
   it.each<[string, (locks: LockService) => unknown]>([
     ['sends a mail', mail],
     ['takes a lock', (locks) => sleep(100).then(() => locks.run('order:1', mail))],

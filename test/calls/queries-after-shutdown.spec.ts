@@ -35,7 +35,7 @@ describe.each([
   beforeAll(async () => (server = await open()));
   afterAll(() => server.stop());
 
-  it('works until the store is closed, and then names the shut-down', async () => {
+  it('works until the store is closed, and then names the shutdown', async () => {
     const imports = [LockModule.forRoot({ strategy: strategyAt(server.url) })];
     const app = await (await Test.createTestingModule({ imports }).compile()).init();
     const locks = app.get(LockService);
@@ -51,7 +51,7 @@ describe.each([
   });
 });
 
-it('names an outage while the shut-down has not closed the store', async () => {
+it('names an outage while the shutdown has not closed the store', async () => {
   const redis = await startRedis();
   const imports = [LockModule.forRoot({ strategy: redisLock({ url: redis.url }) })];
   const app = await (await Test.createTestingModule({ imports }).compile()).init();
@@ -61,7 +61,7 @@ it('names an outage while the shut-down has not closed the store', async () => {
   await expect(jobs.finally(() => app.close())).rejects.toThrow("Redis can't be reached");
 });
 
-it('still answers after the shut-down if the store needs no connection', async () => {
+it('still answers after the shutdown if the store needs no connection', async () => {
   const locks = await createLocks({ strategy: memoryLock() });
   await locks.close();
   expect(await Promise.all(askAll(locks))).toMatchObject([

@@ -1,6 +1,6 @@
 /**
- * Every set-up of `transaction: true` that the manual gives, made from the code of its pages. That code is changed only to use another
- * driver or strategy, and to switch on the client's time-outs, which expire only when a test says so.
+ * Every setup of `transaction: true` that the manual gives, made from the code of its pages. That code is changed only to use another
+ * driver or strategy, and to switch on the client's timeouts, which expire only when a test says so.
  */
 import { join } from 'node:path';
 import { MikroORM, Utils } from '@mikro-orm/core';
@@ -16,7 +16,7 @@ import { DataSource } from 'typeorm';
 import { compiled, loaderOf, PRISMA_FOLDER } from '../../docs/page';
 import type { PrismaClient } from '../../support/prisma/generated/prisma/client';
 import { rawOnPrisma8, type Queries } from '../../support/prisma/prisma-8';
-import { LIMITS } from './time-outs';
+import { LIMITS } from './timeouts';
 
 export type Database = 'PostgreSQL' | 'MariaDB' | 'MySQL';
 
@@ -32,7 +32,7 @@ export interface Client {
   close?(): Promise<unknown>;
 }
 
-/** A time-out of a client. */
+/** A timeout of a client. */
 export interface TimeOut {
   readonly limit: number;
   /** Sends a query with it, unless each query has it. */
@@ -42,7 +42,7 @@ export interface TimeOut {
 type Load = ReturnType<typeof loaderOf>;
 type Change = readonly [from: string | RegExp, to: string];
 
-export interface SetUp {
+export interface Setup {
   readonly name: string;
   readonly pages: readonly string[];
   readonly changes: readonly Change[];
@@ -50,13 +50,13 @@ export interface SetUp {
   readonly hasPg: boolean;
   /** The client's default. */
   readonly poolSize: number;
-  readonly timeOuts: Readonly<Record<string, TimeOut>>;
+  readonly timeouts: Readonly<Record<string, TimeOut>>;
   imports(load: Load): readonly unknown[];
   client(app: INestApplicationContext, load: Load): Client;
 }
 
-/** Reads the files of a set-up's pages. Each change must fit a file, so that none goes stale when a page is edited. */
-export function readPages({ pages, changes, imports }: SetUp): { load: Load; modules: Type[] } {
+/** Reads the files of a setup's pages. Each change must fit a file, so that none goes stale when a page is edited. */
+export function readPages({ pages, changes, imports }: Setup): { load: Load; modules: Type[] } {
   const unused = new Set(changes);
   const load = loaderOf(pages, {}, (snippet) => {
     let { code } = snippet;
@@ -72,7 +72,7 @@ export function readPages({ pages, changes, imports }: SetUp): { load: Load; mod
   return { load, modules };
 }
 
-export function setUpsOn(database: Database): readonly SetUp[] {
+export function setupsOn(database: Database): readonly Setup[] {
   const isPostgres = database === 'PostgreSQL';
   const drizzles = isPostgres ? [drizzle('pg'), drizzle('postgres.js')] : [drizzle('mysql2')];
   return [
@@ -93,15 +93,15 @@ export function setUpsOn(database: Database): readonly SetUp[] {
 /** @param changes - for MySQL and MariaDB */
 function onDriver(database: Database, changes: readonly Change[]) {
   const hasPg = database === 'PostgreSQL';
-  const timeOuts: SetUp['timeOuts'] = hasPg ? { query_timeout: { limit: LIMITS.query_timeout } } : {};
-  return { hasPg, poolSize: 10, changes: hasPg ? [] : changes, timeOuts };
+  const timeouts: Setup['timeouts'] = hasPg ? { query_timeout: { limit: LIMITS.query_timeout } } : {};
+  return { hasPg, poolSize: 10, changes: hasPg ? [] : changes, timeouts };
 }
 
-function typeorm(database: Database): SetUp {
+function typeorm(database: Database): Setup {
   const options = `enableQueryTimeout: true, maxQueryExecutionTime: ${LIMITS.perQuery}`;
   return {
     ...onDriver(database, [["type: 'postgres'", `type: '${database.toLowerCase()}', ${options}`]]),
-    ...(database !== 'PostgreSQL' && { timeOuts: { enableQueryTimeout: { limit: LIMITS.perQuery } } }),
+    ...(database !== 'PostgreSQL' && { timeouts: { enableQueryTimeout: { limit: LIMITS.perQuery } } }),
     name: 'TypeORM',
     pages: ['docs/orms/typeorm.md'],
     imports: (load) => [load('./database.module')['DatabaseModule']],
@@ -112,15 +112,15 @@ function typeorm(database: Database): SetUp {
   };
 }
 
-function withTypeormLock(setUp: SetUp): SetUp {
+function withTypeormLock(setup: Setup): Setup {
   const strategy: readonly Change[] = [
     [/strategy: redisLock[^]*typeormTransactions\(\)/g, 'strategy: typeormLock()'],
     ['typeormTransactions }', 'typeormLock }'],
   ];
-  return { ...setUp, name: 'typeormLock()', changes: [...setUp.changes, ...strategy] };
+  return { ...setup, name: 'typeormLock()', changes: [...setup.changes, ...strategy] };
 }
 
-function mikroOrm(database: Database): SetUp {
+function mikroOrm(database: Database): Setup {
   // Also for MariaDB, whose own driver gives a login only one second.
   const driver = onDriver(database, [
     ['PostgreSqlDriver', 'MySqlDriver'],
@@ -145,7 +145,7 @@ function mikroOrm(database: Database): SetUp {
   };
 }
 
-function sequelize(database: Database): SetUp {
+function sequelize(database: Database): Setup {
   return {
     ...onDriver(database, []),
     name: 'Sequelize',
@@ -163,11 +163,11 @@ function sequelize(database: Database): SetUp {
 }
 
 /** Prisma's own limits are a few seconds. */
-const PATIENTLY = { maxWait: 120_000, timeout: 120_000 };
+const LONG_TIMEOUT = { maxWait: 120_000, timeout: 120_000 };
 
 const sendOnPrisma = (on: unknown, sql: string) => (on as PrismaClient).$queryRawUnsafe(sql).then();
 
-function prisma(database: Database): SetUp {
+function prisma(database: Database): Setup {
   return {
     ...onDriver(database, [
       [/new Pool\(\{ connectionString: (.+) \}\)/g, '$1'],
@@ -184,13 +184,13 @@ function prisma(database: Database): SetUp {
       const db = app.get(load('./prisma.module')['PrismaService'] as Type<PrismaClient>);
       return {
         send: (sql) => sendOnPrisma(db, sql),
-        transaction: (work) => db.$transaction((tx) => work((sql) => sendOnPrisma(tx, sql)), PATIENTLY),
+        transaction: (work) => db.$transaction((tx) => work((sql) => sendOnPrisma(tx, sql)), LONG_TIMEOUT),
       };
     },
   };
 }
 
-function prisma8(): SetUp {
+function prisma8(): Setup {
   return {
     ...onDriver('PostgreSQL', []),
     name: 'Prisma 8',
@@ -224,7 +224,7 @@ const OWN_CLIENT: readonly Change[] = [
   ['function connect', "import postgres from 'postgres';\n$&"],
 ];
 
-function drizzle(driver: 'pg' | 'postgres.js' | 'mysql2'): SetUp {
+function drizzle(driver: 'pg' | 'postgres.js' | 'mysql2'): Setup {
   return {
     ...onDriver(driver === 'pg' ? 'PostgreSQL' : 'MySQL', [
       ['drizzle-orm/node-postgres', `drizzle-orm/${driver.replace('.', '-')}`],
@@ -254,7 +254,7 @@ function throughCls(
 ) {
   const files = `import { DatabaseModule } from './${module}.js'; import { adapter } from './${adapter}.js';`;
   const change: Change = ["import { adapter, DatabaseModule } from './knex.module.js';", files];
-  const setUp = {
+  const setup = {
     pages: ['docs/orms/nestjs-cls.md', page],
     imports: (load: Load) => [load('./locks.module')['LocksModule']],
     client(app: INestApplicationContext): Client {
@@ -267,14 +267,14 @@ function throughCls(
       };
     },
   };
-  return <Base extends Pick<SetUp, 'changes'>>(base: Base) => ({
+  return <Base extends Pick<Setup, 'changes'>>(base: Base) => ({
     ...base,
-    ...setUp,
+    ...setup,
     changes: [...base.changes, change],
   });
 }
 
-function knex(database: Database): SetUp {
+function knex(database: Database): Setup {
   const driver = onDriver(database, [["client: 'pg'", "client: 'mysql2'"]]);
   const timeOut = (cancel: boolean): TimeOut => ({
     limit: LIMITS.perQuery,
@@ -286,11 +286,11 @@ function knex(database: Database): SetUp {
   return {
     ...throughCls('docs/orms/knex.md', ['knex.module', 'knex.module'], send, { close })(driver),
     name: 'Knex',
-    timeOuts: { ...driver.timeOuts, 'timeout()': timeOut(false), 'timeout() with cancel': timeOut(true) },
+    timeouts: { ...driver.timeouts, 'timeout()': timeOut(false), 'timeout() with cancel': timeOut(true) },
   };
 }
 
-function kysely(database: Database): SetUp {
+function kysely(database: Database): Setup {
   const driver = onDriver(database, [
     ['PostgresDialect', 'MysqlDialect'],
     ["{ Pool } from 'pg'", "{ createPool } from 'mysql2'"],
@@ -305,19 +305,22 @@ function kysely(database: Database): SetUp {
   };
 }
 
-function prismaThroughCls(database: Database): SetUp {
+function prismaThroughCls(database: Database): Setup {
   const base = prisma(database);
   const changes: Change[] = [...base.changes, ['30_000', String(LIMITS.prismaTransaction)]];
   if (!base.hasPg) changes.push(["'postgresql'", "'mysql'"]);
   const files = ['prisma.module', 'prisma.adapter'] as const;
   return {
-    ...throughCls('docs/orms/prisma.md', files, sendOnPrisma, { options: PATIENTLY })({ ...base, changes }),
+    ...throughCls('docs/orms/prisma.md', files, sendOnPrisma, { options: LONG_TIMEOUT })({
+      ...base,
+      changes,
+    }),
     name: 'Prisma through nestjs-cls',
-    timeOuts: { ...base.timeOuts, timeout: { limit: LIMITS.prismaTransaction } },
+    timeouts: { ...base.timeouts, timeout: { limit: LIMITS.prismaTransaction } },
   };
 }
 
-function drizzleThroughCls(base: SetUp): SetUp {
+function drizzleThroughCls(base: Setup): Setup {
   const close = (db: Drizzle) => db.$client.end(base.name.endsWith('.js') ? { timeout: 0 } : undefined);
   const files = ['drizzle.module', 'drizzle.adapter'] as const;
   return {
@@ -326,7 +329,7 @@ function drizzleThroughCls(base: SetUp): SetUp {
   };
 }
 
-function ownLayer(): SetUp {
+function ownLayer(): Setup {
   type Own = { layer: DataLayer; query: Send };
   return {
     ...onDriver('PostgreSQL', []),

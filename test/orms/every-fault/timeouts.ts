@@ -1,10 +1,10 @@
 import timers from 'node:timers';
 
-/** The time-outs of clients, in milliseconds. Each is too long to expire by itself, and no other timer has its length. */
+/** The timeouts of clients, in milliseconds. Each is too long to expire by itself, and no other timer has its length. */
 export const LIMITS = { query_timeout: 3_600_001, perQuery: 3_600_002, prismaTransaction: 3_600_003 };
 
-/** Lets a test decide when a client's time-out expires. By the clock, a short one would also fail healthy queries on a busy machine. */
-export class TimeOuts {
+/** Lets a test decide when a client's timeout expires. By the clock, a short one would also fail healthy queries on a busy machine. */
+export class Timeouts {
   private readonly running = new Map<NodeJS.Timeout, { limit: number; expire: () => void }>();
   private readonly restores: (() => void)[] = [];
 
@@ -25,7 +25,7 @@ export class TimeOuts {
     }
   }
 
-  /** Lets the oldest running time-out of this length expire. Returns whether there was one. */
+  /** Lets the oldest running timeout of this length expire. Returns whether there was one. */
   expire(limit: number): boolean {
     const [timer, timeOut] = [...this.running].find(([, each]) => each.limit === limit) ?? [];
     clearTimeout(timer);
@@ -33,7 +33,7 @@ export class TimeOuts {
     return timeOut !== undefined;
   }
 
-  /** Call it after an application has stopped, so that none of its time-outs is taken for one of the next. */
+  /** Call it after an application has stopped, so that none of its timeouts is taken for one of the next. */
   clear(): void {
     for (const timer of this.running.keys()) clearTimeout(timer);
   }
