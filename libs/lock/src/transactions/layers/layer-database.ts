@@ -29,7 +29,10 @@ export class LayerDatabase {
     return this.supported;
   }
 
-  /** The response that names the default isolation level. Undefined until {@link readIsolation} has succeeded. */
+  /**
+   * The response that names the default isolation level. It tells whether a transaction reads from a REPEATABLE
+   * READ snapshot, which may be older than a lock. Undefined until {@link readIsolation} has succeeded.
+   */
   get isolation(): unknown {
     return this.isolationRows;
   }
