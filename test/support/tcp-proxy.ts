@@ -66,8 +66,11 @@ export class TcpProxy {
   }
 
   async close(): Promise<void> {
-    this.run('close');
-    await (this.closing ??= this.thread.terminate());
+    try {
+      this.run('close');
+    } finally {
+      await (this.closing ??= this.thread.terminate());
+    }
   }
 
   private run(...command: Command): void {

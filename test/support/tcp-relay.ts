@@ -2,7 +2,10 @@ import { randomInt } from 'node:crypto';
 import { once } from 'node:events';
 import { type AddressInfo, connect, createServer, type Server, type Socket } from 'node:net';
 
-/** Milliseconds by which each chunk is delayed, or the range from which they are drawn. */
+/**
+ * Milliseconds by which each chunk is delayed, or the range from which they are drawn. The draws have no seed,
+ * because the chunks differ from run to run anyway.
+ */
 export type Delay = number | { readonly min: number; readonly max: number };
 
 /**
