@@ -2,8 +2,9 @@
  * Logs two warnings about slow locks:
  * - "has waited": a call has waited for half its `waitTime`. The warning names the holder and the length of
  *   the queue, and is logged at most once per 10 seconds for each method.
- * - "has had no query": the transaction of a lock's holder has sent no query for that long, which is called a
- *   **stall**. Logged once for each method, and never with `typeormTransactions()` or `typeormLock()`.
+ * - "has had no query": the transaction of a lock's holder has sent no query for half the call's `waitTime`,
+ *   which is called a **stall**. Logged once for each method, and never with `typeormTransactions()` or
+ *   `typeormLock()`.
  *
  * Neither is logged if `waitTime` is below one second, or is `Infinity`.
  */

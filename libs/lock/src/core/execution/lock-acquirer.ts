@@ -283,8 +283,8 @@ export class LockAcquirer {
   ): Promise<Hold> {
     if (lenderOf(locked.outer, keyRequest.strategy, key.key) !== undefined)
       return this.acquireInTree(locked, keyRequest, undefined);
-    // `typeormLock()` may be able to join an unseen transaction, so for that strategy the check comes later,
-    // once the lock is granted.
+    // `typeormLock()` may be able to join a transaction whose commit the library can't observe. So with that
+    // strategy, such a call is rejected only later, once the lock is granted.
     const isInUnseen = this.isInUnseenTransaction(keyRequest);
     if (isInUnseen && keyRequest.strategy.locksInTransaction !== true)
       throw endsBeforeCommit(locked.label, key.typed);

@@ -91,7 +91,7 @@ function missingLocksTextOf({ name, strategy, failure, unreadableHosts }: Cluste
  * holder's process has not reported whether calls wait for it.
  *
  * The store doesn't see calls that wait inside the holder's own process. It learns of them only from that
- * process's notices, which are missing if the process fails to write them.
+ * process's notices, which are missing if the process fails to write them, or runs an earlier release.
  */
 function silentHolderTextOf(
   views: ReadonlyMap<string, LockView>,
