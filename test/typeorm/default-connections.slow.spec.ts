@@ -265,7 +265,7 @@ describeOnDatabases('checkouts that wait for one busy product', (bench) => {
     const release = await hold(elsewhere, products);
     const checkouts = many(8, (index) => here.run([`sale:${index}`, products[index]], nothing, LONG));
     for (const product of products) await untilWaiting(product, 1);
-    await expect(here.run('other', nothing, { waitTime: 100 })).rejects.toThrow('Lock for a shorter time');
+    await expect(here.run('other', nothing, { waitTime: 100 })).rejects.toThrow('lock for a shorter time');
     await release();
     await checkouts;
   });

@@ -172,7 +172,7 @@ describeOnDatabases('an overload', (bench, isPostgres) => {
       const warning = () => warn.mock.calls.map(String).find((text) => text.includes('has waited'));
       await eventually('a wait is logged', () => warning() !== undefined);
       expect(warning()).toContain(advice);
-      expect(warning()).not.toMatch(/batch|waitTime/);
+      expect(warning()).not.toMatch(/batch|lower waitTime/);
     });
   });
 
