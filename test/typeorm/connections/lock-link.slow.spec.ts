@@ -16,7 +16,7 @@ describeOnDatabases('a transaction of a lock', (bench) => {
     connection.destroy('it was cut');
     const link = new LockLink(database, connection, grant, 'cut', 60_000);
     const reasons: string[] = [];
-    link.session.onLost((reason) => reasons.push(reason));
+    link.session.onLost(({ reason }) => reasons.push(reason));
     expect(reasons).toEqual(['it was cut']);
     expect(link.transaction.isOpen).toBe(false);
     expect(link.session.remaining).toBe(0);
