@@ -10,9 +10,9 @@ async function main() {
   const ends: Record<string, number> = {};
   const count = (end: string) => void (ends[end] = (ends[end] ?? 0) + 1);
   const calls: Promise<void>[] = [];
-  let hasRefused = false;
+  let [hasRefused, isHeld] = [false, true];
   for (let rest = 400_000; rest > 0 && !hasRefused; rest -= 1) {
-    const call = locks.run('hot', (lease) => (lease.keys.length > 0 && holder.isHeld ? 'beside' : 'served'));
+    const call = locks.run('hot', (lease) => (lease.keys.length > 0 && isHeld ? 'beside' : 'served'));
     calls.push(
       call.then(count, (error: Error) => ((hasRefused = true), count(error.message.replace(/\d+/, 'N')))),
     );
@@ -20,6 +20,7 @@ async function main() {
   }
   const cold = await locks.run('cold', () => 'served').catch(String);
   const nested = await holder.run(() => locks.run('hot', () => 'served')).catch(String);
+  isHeld = false;
   await holder.release();
   await Promise.all(calls);
   console.log(JSON.stringify({ ends, cold, nested, later: await locks.run('hot', () => 'served') }));
