@@ -1,8 +1,8 @@
-import { Controller, Get, Inject, Module, type INestApplication } from '@nestjs/common';
+import { Controller, Get, Inject, Injectable, Module, type INestApplication } from '@nestjs/common';
 import { NestFactory } from '@nestjs/core';
 import { HealthCheck, HealthCheckService, TerminusModule } from '@nestjs/terminus';
 import { TypeOrmModule } from '@nestjs/typeorm';
-import { LockModule, memoryLock } from 'nestjs-distributed-lock';
+import { LockModule, LockStrategyProvider, memoryLock } from 'nestjs-distributed-lock';
 import { redisLock } from 'nestjs-distributed-lock/redis';
 import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { LockHealthIndicator } from 'nestjs-distributed-lock/terminus';
@@ -157,4 +157,30 @@ it('says that a paused database is down, to all who ask at once', async () => {
     await app.close();
     await postgres.stop();
   }
+});
+
+it('gives a subclass of the indicator its own dependencies', async () => {
+  class Region {}
+
+  @Injectable()
+  class RegionalIndicator extends LockHealthIndicator {
+    constructor(
+      health: object,
+      strategies: LockStrategyProvider,
+      readonly region: Region,
+    ) {
+      super(health, strategies);
+    }
+  }
+
+  @Module({
+    imports: [TerminusModule.forRoot({ logger: false }), LockModule.forRoot({ strategy: memoryLock() })],
+    providers: [Region, RegionalIndicator],
+  })
+  class Application {}
+
+  const app = await NestFactory.createApplicationContext(Application, { logger: false, abortOnError: false });
+  const indicator = app.get(RegionalIndicator);
+  const { locks } = await indicator.isHealthy('locks', { timeout: 60_000 }).finally(() => app.close());
+  expect([indicator.region instanceof Region, locks.status]).toEqual([true, 'up']);
 });
