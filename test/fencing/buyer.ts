@@ -9,10 +9,16 @@ const WORKER = compiledWorker(require.resolve('./buyer.worker'));
 export class Buyer {
   private readonly child: ChildProcess;
 
-  constructor(addresses: { readonly database: string; readonly redis: string }) {
+  /** @param transactionTtl - the database ends the transaction of a buyer who is silent for this long */
+  constructor(addresses: { readonly database: string; readonly redis: string }, transactionTtl = 60_000) {
     this.child = fork(WORKER, [], {
       execArgv: [],
-      env: { ...process.env, BUYER_DATABASE_URL: addresses.database, BUYER_REDIS_URL: addresses.redis },
+      env: {
+        ...process.env,
+        BUYER_DATABASE_URL: addresses.database,
+        BUYER_REDIS_URL: addresses.redis,
+        BUYER_TRANSACTION_TTL: String(transactionTtl),
+      },
       stdio: ['ignore', 'ignore', 'inherit', 'ipc'],
     });
   }

@@ -73,7 +73,8 @@ async function open(): Promise<Buyer> {
   const context = contextOf(dataSource, 'redis');
   const strategy = redisLock({ url: process.env.BUYER_REDIS_URL ?? '' })(context);
   await strategy.connect?.();
-  return new Buyer(dataSource, strategy, typeormTransactions({ ttl: 2_000 })(context));
+  const ttl = Number(process.env.BUYER_TRANSACTION_TTL);
+  return new Buyer(dataSource, strategy, typeormTransactions({ ttl })(context));
 }
 
 const buyer = open();

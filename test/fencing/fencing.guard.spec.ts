@@ -10,7 +10,7 @@ const TTL = 1_000;
  */
 describeWithTwin('MySQL', 'two buyers with a Redis lock, and fenced transactions', (bench) => {
   let redis: RedisServer;
-  let buyers: Buyer[] = [];
+  let buyers: readonly Buyer[] = [];
 
   beforeAll(async () => {
     redis = await startRedis();
@@ -19,17 +19,16 @@ describeWithTwin('MySQL', 'two buyers with a Redis lock, and fenced transactions
   beforeEach(async () => {
     await bench.dataSource.query('DELETE FROM distributed_lock');
     await bench.dataSource.getRepository(Stock).save({ id: 1, sku: 'chair', quantity: 10 });
-    buyers = [1, 2].map(() => new Buyer({ database: bench.server.url, redis: redis.url }));
   });
 
   afterEach(() => Promise.all(buyers.map((buyer) => buyer.end())));
 
   afterAll(() => redis.stop());
 
-  const pair = (): readonly [Buyer, Buyer] => {
-    const [first, second] = buyers;
-    if (first === undefined || second === undefined) throw new Error('There must be two buyers.');
-    return [first, second];
+  /** @param transactionTtl - that of the first buyer */
+  const pair = (transactionTtl?: number): readonly [Buyer, Buyer] => {
+    const addresses = { database: bench.server.url, redis: redis.url };
+    return (buyers = [new Buyer(addresses, transactionTtl), new Buyer(addresses)] as const);
   };
 
   const quantity = async (): Promise<number> =>
@@ -67,7 +66,7 @@ describeWithTwin('MySQL', 'two buyers with a Redis lock, and fenced transactions
   });
 
   it('lose nothing with fencing when the first pauses in its transaction', async () => {
-    const [first, second] = pair();
+    const [first, second] = pair(2 * TTL);
     await first.tell({ do: 'lock', ttl: TTL });
     await first.tell({ do: 'read', way: 'fenced' });
     first.stop();
