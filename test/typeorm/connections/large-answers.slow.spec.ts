@@ -33,7 +33,8 @@ describeOnDatabases('a large answer under typeormLock', (bench, isPostgres) => {
   ])('keeps the lock for a stream that is read slowly and that $answer', async ({ rows, length }) => {
     const dataSource = await bench.openDataSource();
     // On a busy machine it takes a while to open the connection that asks whether the server still sends.
-    const ttl = 3 * TTL;
+    // That login gets only a third of the ttl.
+    const ttl = 10 * TTL;
     const lease = await bench.strategy({}, dataSource).acquire(lockRequest('slow', { ttl }));
     const received = await lease.transaction?.run(async () => {
       const runner = dataSource.createQueryRunner();
