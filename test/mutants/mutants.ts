@@ -196,9 +196,9 @@ export const MUTANTS: readonly Mutant[] = [
       },
     ],
     caughtBy: {
-      file: ROUND.file,
-      title: 'keeps its promises when Redis loses its data',
-      because: /tokens is broken: .+ has the token \d+ (again|after .+ had \d+)/,
+      file: 'test/stores/redis/redis-lock.strategy.spec.ts',
+      title: 'gives a higher token after a restart without data',
+      because: /Expected: > \d+/,
     },
   },
   {

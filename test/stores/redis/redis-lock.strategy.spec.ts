@@ -494,6 +494,16 @@ describe('the lock in Redis', () => {
       await eventually('no residue', async () => (await redis.strlen(KEY)) === 16);
     }
 
+    it('gives a higher token after a restart without data, while the lock was free', async () => {
+      const before = await connected();
+      const earlier = await before.acquire(request());
+      await earlier.release();
+      await before.close?.();
+      await server.restart({ keepData: false });
+      const later = await (await connected()).acquire(request());
+      expect(later.token).toBeGreaterThan(earlier.token ?? Infinity);
+    });
+
     it('serves waiters though a server that lost its data gives lower tokens', async () => {
       const [a, b] = [await connected(), await connected()];
       const hoursAhead = (hours: number): string => String((Date.now() + hours * 3_600_000) * 1_000);
