@@ -1,3 +1,4 @@
+import { inspect } from 'node:util';
 import { Redis } from 'ioredis';
 import {
   createLocks,
@@ -8,8 +9,11 @@ import {
   LockUnavailableError,
   memoryLock,
   type CreateLocksOptions,
+  type StrategyContext,
 } from 'nestjs-distributed-lock';
+import { quorumLock } from 'nestjs-distributed-lock/quorum';
 import { redisLock } from 'nestjs-distributed-lock/redis';
+import { sqlLock } from 'nestjs-distributed-lock/sql';
 import { typeormLock } from 'nestjs-distributed-lock/typeorm';
 import { eventually } from '../support/eventually';
 import { startRedis } from '../support/servers/redis-server';
@@ -67,6 +71,31 @@ describe('createLocks', () => {
     await expect(locks.acquire('a')).rejects.toThrow(LockShutdownError);
   });
 
+  it('does not blame a provider that a strategy can do without', async () => {
+    const failure = new Error('The store is down.');
+    const probing = (nest: StrategyContext) => {
+      expect(() => nest.get('settings')).toThrow('needs the provider settings');
+      return memoryLock()(nest);
+    };
+    const failing = (nest: StrategyContext) =>
+      Object.assign(probing(nest), { connect: () => Promise.reject(failure) });
+    const broken = () => {
+      throw failure;
+    };
+
+    await expect(createLocks({ strategy: failing })).rejects.toBe(failure);
+    await expect(createLocks({ strategy: probing, strategies: { broken } })).rejects.toBe(failure);
+  });
+
+  it('does not repeat a mistyped address that quorumLock() takes for a token', async () => {
+    const nodes = ['a', 'b', 'c'].map((host) => `hunter2@${host}:6379`);
+    const error = await createLocks({ strategy: quorumLock({ nodes }) }).catch((error: unknown) => error);
+
+    expect(error).toBeInstanceOf(LockConfigurationError);
+    expect(inspect(error)).toContain('nodes[0]');
+    expect(inspect(error)).not.toContain('hunter2');
+  });
+
   it.each([
     [{}, /createLocks: strategy is missing/],
     [{ strategy: undefined }, /createLocks: strategy is missing/],
@@ -74,6 +103,9 @@ describe('createLocks', () => {
     [{ strategy: memoryLock(), ttl: 5 }, /no option "ttl".*belong in defaults/],
     [{ strategy: memoryLock(), defaults: { ttl: 5 } }, /createLocks\({ defaults }\): ttl/],
     [{ strategy: typeormLock() }, /needs the provider DataSource.*sqlLock/],
+    [{ strategy: typeormLock(), strategies: { b: typeormLock({ dataSource: 'b' }) } }, /needs the provider/],
+    [{ strategy: sqlLock({ dataSource: 'default' }) }, /needs the provider DataSource/],
+    [{ strategy: redisLock({ clientToken: 'REDIS' }) }, /needs the provider REDIS.*its URL or its client/],
   ])('refuses %j', async (options, message) => {
     const creating = createLocks(options as CreateLocksOptions);
 
