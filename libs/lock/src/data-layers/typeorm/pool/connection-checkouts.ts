@@ -235,8 +235,8 @@ const POOL_WATCH_MS = 200;
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**
- * The number of locked calls that use or await a connection, above which none of them may jump ahead in the
- * pool's queue (`mayOvertake`). Each jump rebuilds the queue, so many jumps would take quadratic time.
+ * If more locked calls than this use or await a connection, `mayOvertake` lets none of them jump ahead in the pool's
+ * queue. The library rebuilds the queue for each jump, so many jumps would take quadratic time.
  */
 const MAX_OVERTAKING_CALLS = 500;
 
