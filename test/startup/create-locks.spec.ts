@@ -71,30 +71,38 @@ describe('createLocks', () => {
     await expect(locks.acquire('a')).rejects.toThrow(LockShutdownError);
   });
 
-  it('does not blame a provider that a strategy can do without', async () => {
-    const failure = new Error('The store is down.');
-    const probing = (nest: StrategyContext) => {
-      expect(() => nest.get('settings')).toThrow('needs the provider settings');
-      return memoryLock()(nest);
-    };
-    const failing = (nest: StrategyContext) =>
-      Object.assign(probing(nest), { connect: () => Promise.reject(failure) });
-    const broken = () => {
-      throw failure;
-    };
+  it.each([new Error('The store is down.', { cause: new Error('refused') }), undefined as never])(
+    'passes on the error (%#) of a strategy that can do without a provider',
+    async (failure) => {
+      const probing = (nest: StrategyContext) => {
+        expect(() => nest.get('settings')).toThrow('needs the provider settings');
+        return memoryLock()(nest);
+      };
+      const failing = (nest: StrategyContext) =>
+        Object.assign(probing(nest), { connect: () => Promise.reject(failure) });
+      const broken = () => {
+        throw failure;
+      };
 
-    await expect(createLocks({ strategy: failing })).rejects.toBe(failure);
-    await expect(createLocks({ strategy: probing, strategies: { broken } })).rejects.toBe(failure);
-  });
+      await expect(createLocks({ strategy: failing })).rejects.toBe(failure);
+      await expect(createLocks({ strategy: probing, strategies: { broken } })).rejects.toBe(failure);
+    },
+  );
 
-  it('does not repeat a mistyped address that quorumLock() takes for a token', async () => {
-    const nodes = ['a', 'b', 'c'].map((host) => `hunter2@${host}:6379`);
-    const error = await createLocks({ strategy: quorumLock({ nodes }) }).catch((error: unknown) => error);
+  it.each(['hunter2@cache:6379', 'hunter2@cache', 'cache:6379,hunter2'])(
+    'does not repeat the address %s, which it takes for a token',
+    async (token) => {
+      for (const strategy of [
+        redisLock({ clientToken: token }),
+        quorumLock({ nodes: [token, token, token] }),
+      ]) {
+        const error = await createLocks({ strategy }).catch((error: unknown) => error);
 
-    expect(error).toBeInstanceOf(LockConfigurationError);
-    expect(inspect(error)).toContain('nodes[0]');
-    expect(inspect(error)).not.toContain('hunter2');
-  });
+        expect(inspect(error)).toMatch(/Give an address as url|nodes\[0\] must be a URL/);
+        expect(inspect(error)).not.toContain('hunter2');
+      }
+    },
+  );
 
   it.each([
     [{}, /createLocks: strategy is missing/],
@@ -106,6 +114,7 @@ describe('createLocks', () => {
     [{ strategy: typeormLock(), strategies: { b: typeormLock({ dataSource: 'b' }) } }, /needs the provider/],
     [{ strategy: sqlLock({ dataSource: 'default' }) }, /needs the provider DataSource/],
     [{ strategy: redisLock({ clientToken: 'REDIS' }) }, /needs the provider REDIS.*its URL or its client/],
+    [{ strategy: quorumLock({ nodes: ['ONE', 'TWO', 'THREE'] }) }, /needs the provider ONE/],
   ])('refuses %j', async (options, message) => {
     const creating = createLocks(options as CreateLocksOptions);
 
