@@ -12,6 +12,8 @@ const WORKER = compiledWorker(join(__dirname, 'reference/reference.worker.ts'));
 /** A bug, the case that rejects it (the beginning of its title), and the reason that it must give. */
 type Catch = readonly [bug: Bug, by: string, because: RegExp];
 
+type Times = Pick<StrategyUnderTest, 'patience' | 'ttl'>;
+
 const CAUGHT_IN_ONE_PROCESS: readonly Catch[] = [
   ['claims other traits', 'has exactly', /no more and no less/],
   ['grants every call', 'loses no update', /no two calls/],
@@ -185,26 +187,30 @@ describe.each(['process', 'shared'] as const)('the contract suite with the scope
 
 async function expectRejection(scope: LockTraits['scope'], [bug, by, because]: Catch): Promise<void> {
   const [contractCase] = CONTRACT_CASES.filter(({ title }) => title.startsWith(by));
-  const rejectionWithin = (patience: number): Promise<string> =>
-    withBug(scope, bug, contractCase.run, patience).then(
+  const rejectionWith = (times?: Times): Promise<string> =>
+    withBug(scope, bug, contractCase.run, times).then(
       () => 'no rejection',
       (error: Error) => error.message,
     );
-  const rejection = await rejectionWithin(PATIENCE[scope]);
-  // On a busy machine, the patience or a lease can end before the case has reached the bug.
-  const wasEarly = !because.test(rejection) && /in vain|the lease expires some time/.test(rejection);
-  expect(wasEarly ? await rejectionWithin(6 * PATIENCE[scope]) : rejection).toMatch(because);
+  let rejection = await rejectionWith();
+  const patience = 6 * PATIENCE[scope];
+  // On a busy machine, a lease can expire, and so free the lock that the bug should have kept.
+  if (rejection === 'no rejection') rejection = await rejectionWith({ patience, ttl: 10_000 });
+  // There, the patience or a lease can also end before the case has reached the bug.
+  else if (!because.test(rejection) && /in vain|the lease expires some time/.test(rejection))
+    rejection = await rejectionWith({ patience });
+  expect(rejection).toMatch(because);
 }
 
 async function withBug(
   scope: LockTraits['scope'],
   bug: Bug,
   work: (arena: Arena) => Promise<void>,
-  patience = PATIENCE[scope],
+  times: Times = { patience: PATIENCE[scope] },
 ): Promise<void> {
   const store = new ReferenceStore(bug);
   const port = await store.open();
-  const arena = new Arena({ ...subjectOf(scope, store, () => port), patience });
+  const arena = new Arena({ ...subjectOf(scope, store, () => port), ...times });
   try {
     await work(arena);
   } finally {
