@@ -14,6 +14,7 @@ export const RELEASES = [
   '0.3.0',
   '0.16.0',
   '0.17.0',
+  '0.18.0',
 ] as const;
 
 export const LAST_RELEASE = RELEASES[RELEASES.length - 1];
@@ -52,6 +53,7 @@ const CHANGES: Readonly<Record<Release, Pick<Support, 'commit'> & Partial<Suppor
   '0.3.0': { commit: '4c344d34', lockTable: 6 },
   '0.16.0': { commit: '72290a07', lockTable: 5 },
   '0.17.0': { commit: 'd285065e' },
+  '0.18.0': { commit: '4b05aff9' },
 };
 
 /** What each release runs on, and which tables it has there. */

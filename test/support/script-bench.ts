@@ -9,7 +9,7 @@ export const START = 1_700_000_000_000_000;
 
 /** The scripts of the last release, by name. They run beside today's while an application is deployed. */
 export const RELEASED_SCRIPTS = JSON.parse(
-  readFileSync(join(__dirname, '../releases/0.17.0/scripts.json'), 'utf8'),
+  readFileSync(join(__dirname, '../releases/0.18.0/scripts.json'), 'utf8'),
 ) as Readonly<Record<string, string>>;
 
 /** Makes a script treat two grants as many, so that small tests reach summary.lua. */
