@@ -235,8 +235,8 @@ const POOL_WATCH_MS = 200;
 const MAX_SHARE_OF_HOLD = 0.1;
 
 /**
- * If more locked calls than this use or await a connection, `mayOvertake` lets none of them jump ahead in the pool's
- * queue. The library rebuilds the queue for each jump, so many jumps would take quadratic time.
+ * If more locked calls than this use or await a connection, `mayOvertake` lets none of them move ahead in the pool's
+ * queue. To move one call, `PoolQueuePosition` rebuilds the whole queue, so it would need quadratic time to move them all.
  */
 const MAX_OVERTAKING_CALLS = 500;
 
